@@ -156,4 +156,15 @@ impl Replica {
     pub fn leadership(&self) -> Receiver<Leadership> {
         self.0.leadership()
     }
+
+    /// Waits until this member holds the leader lease of `term`. The lease lapses whenever a quorum responds late, and
+    /// usually returns within the same term. Without a quorum the wait does not end. Cancel-safe.
+    ///
+    /// # Errors
+    /// Returns [`Error::Deposed`] if `term` has ended or the replica has stopped.
+    pub async fn wait_for_lease(&self, term: Term) -> Result<(), Error> {
+        let mut leadership = self.leadership();
+        let decided = leadership.wait_for(|now| now.leading.is_some() || now.term != term).await;
+        if decided.is_ok_and(|now| now.term == term) { Ok(()) } else { Err(Error::Deposed(term)) }
+    }
 }

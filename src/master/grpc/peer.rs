@@ -343,7 +343,7 @@ impl Peer for PeerService {
 
     async fn rotate(&self, request: Request<pb::RotateRequest>) -> Result<Response<Self::RotateStream>, Status> {
         self.require_member(&request)?;
-        Ok(Response::new(self.rotations.rotate_as_leader(request.get_ref().what())?))
+        Ok(Response::new(self.rotations.rotate_as_leader(request.get_ref().what()).await?))
     }
 }
 

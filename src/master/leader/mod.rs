@@ -46,7 +46,7 @@ use control::admission::{self, AdmittedBatches};
 use control::context::{Heartbeats, TimerClock};
 use control::{ReconcileContext, SeedGenerator, Services, Settings, WriteBatch};
 use futures::StreamExt as _;
-use replica::{Error, Leadership, Replica, Term};
+use replica::{Error, Replica, Term};
 use state::resource::PODS;
 use state::{Command, CommandOutcome, Resource};
 use tokio::sync::watch;
@@ -169,17 +169,13 @@ impl LeaderContext {
 
     /// Like [`Self::commit_barrier`], but waits for a lapsed lease to return. Returns `false` if the term has ended.
     async fn wait_for_barrier(&self, term: Term) -> bool {
-        let mut leadership = self.replica.leadership();
-        loop {
-            let is_decided = |now: &Leadership| now.leading.is_some() || now.term != term;
-            if !leadership.wait_for(is_decided).await.is_ok_and(|now| now.term == term) {
-                return false;
-            }
+        while self.replica.wait_for_lease(term).await.is_ok() {
             if self.commit_barrier(term).await {
                 return true;
             }
             tokio::time::sleep(BARRIER_RETRY_DELAY).await;
         }
+        false
     }
 
     /// Runs `work` while this member holds the lease of `term`. Otherwise drops it, and returns `None`.

@@ -1,14 +1,21 @@
 //! Tests that Secrets are encrypted in all of a master's files, that they stay out of a support bundle, and that their
-//! encryption key can be rotated.
+//! encryption key can be rotated, also while the cluster has briefly no leader.
 
 use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
+use nix::sys::signal::{Signal, kill};
+use rpc::pb::cluster_client::ClusterClient;
+use rpc::pb::rotate_request::What;
+use rpc::pki::{CertificateLifetimes, PkiDir, kubeconfig, unix_now};
 use serde_json::json;
+use tonic::transport::Channel;
 
 use crate::commands::diagnostics;
-use crate::support::{LocalTestCluster, eventually_async};
+use crate::support::{LocalTestCluster, eventually_async, eventually_promptly};
 
 const PLAIN: [&str; 3] = ["correct-horse-battery", "staple-in-an-annotation", "the-second-password"];
 
@@ -112,4 +119,49 @@ async fn secrets_are_encrypted_on_disk_and_keys_rotate() {
         files_with(&local.dir().join(master), &mut found);
     }
     assert!(found.is_empty(), "plain text in {found:?}");
+}
+
+/// Connects to one master as an administrator. Unlike a command, the client never moves to another master.
+async fn connect(local: &LocalTestCluster, master: &str) -> ClusterClient<Channel> {
+    let issuers = PkiDir::new(&local.dir().join(master)).authorities().expect("issuers");
+    let admin = kubeconfig::admin_credential(&issuers, &CertificateLifetimes::default(), unix_now()).expect("signed");
+    let certificate = rpc::tls::ReloadableCertificate::new(&admin, "admin").expect("a pair");
+    let tls = rpc::tls::api_client(&issuers.bundles().client, Some(&certificate)).expect("a client");
+    let masters = rpc::client::FailoverClient::new(vec![local.address(master)], tls);
+    let (_, channel) = eventually_async("it accepts a connection", async || masters.connect().await).await;
+    ClusterClient::new(channel)
+}
+
+async fn rotate_token_key(mut client: ClusterClient<Channel>) -> Result<(), tonic::Status> {
+    let mut steps = client.rotate(rpc::pb::RotateRequest { what: What::TokenKey.into() }).await?.into_inner();
+    while !steps.message().await?.expect("a last step").done {}
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotation_waits_for_a_lapsed_lease_and_for_an_election() {
+    const PAUSE: Duration = Duration::from_secs(1);
+    let local = LocalTestCluster::up(3, 0);
+    let followers_of = |leader: &str| Vec::from_iter(local.masters().into_iter().filter(|name| name != leader));
+
+    let leader = local.leader();
+    let client = connect(&local, &leader).await;
+    let followers = Vec::from_iter(followers_of(&leader).iter().map(|name| local.pid(name)));
+    let signal_followers = |signal| followers.iter().try_for_each(|pid| kill(*pid, signal)).expect("signalled");
+    signal_followers(Signal::SIGSTOP);
+    eventually_promptly("the lease lapses", || {
+        let log = local.log(&leader);
+        let last = log.lines().rfind(|line| line.contains(" leading=")).unwrap_or_default();
+        if last.contains("leading=None") { Ok(()) } else { Err(last.to_owned()) }
+    });
+    let mut rotation = pin!(rotate_token_key(client));
+    let during_pause = tokio::time::timeout(PAUSE, &mut rotation).await;
+    signal_followers(Signal::SIGCONT);
+    during_pause.expect_err("it waits for a quorum");
+    rotation.await.expect("it rotates after the pause");
+
+    let leader = local.leader();
+    let client = connect(&local, &followers_of(&leader)[0]).await;
+    kill(local.pid(&leader), Signal::SIGKILL).expect("killed");
+    rotate_token_key(client).await.expect("the next leader rotates");
 }

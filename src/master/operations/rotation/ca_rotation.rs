@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use base::task;
 use jiff::Timestamp;
-use replica::Replica;
+use replica::{Replica, Term};
 use rpc::pb;
 use rpc::peer::TrafficClass;
 use rpc::pki::files::CaGeneration;
@@ -29,7 +29,7 @@ use tonic::{Request, Status};
 
 use crate::config::Config;
 use crate::peers::members::Members;
-use crate::pki::rotation_state::{KeyRotationLock, ProgressReporter};
+use crate::pki::rotation_state::{KeyRotationLock, ProgressReporter, require_lease};
 use crate::pki::trust::{CaKeySet, CertificateManager};
 use crate::sessions::SessionManager;
 use crate::status::{self, Reporter};
@@ -135,9 +135,9 @@ impl Authorities {
     /// Creates new CAs, distributes them and switches signing to them.
     ///
     /// # Errors
-    /// Fails if a master or node does not complete a step or this member loses leadership. Calling it again resumes the
-    /// rotation.
-    pub async fn rotate(&self, progress: &ProgressReporter) -> Result<(), Status> {
+    /// Fails if a master or node does not complete a step or this member no longer leads `term`. Calling it again
+    /// resumes the rotation.
+    pub async fn rotate(&self, term: Term, progress: &ProgressReporter) -> Result<(), Status> {
         let current = self.trust.signing_cas();
         let mut stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
         if !stage.is_resumable() {
@@ -153,13 +153,13 @@ impl Authorities {
             progress.report("created new CAs".to_owned()).await;
         }
         if let Some(next) = stage.generations.next.clone() {
-            self.roll_out(progress, &stage).await?;
+            self.roll_out(term, progress, &stage).await?;
             progress.report("all masters and nodes trust the new CAs".to_owned()).await;
             let CaKeySet { bundles, keys: previous, .. } = stage.generations;
             stage = CaRotationStage::new(CaKeySet { bundles, keys: next, next: None, previous: Some(previous) })
                 .map_err(|error| internal(&error))?;
         }
-        self.roll_out(progress, &stage).await?;
+        self.roll_out(term, progress, &stage).await?;
         progress.report("the new CAs sign; masters and nodes have new certificates".to_owned()).await;
         Ok(())
     }
@@ -169,19 +169,19 @@ impl Authorities {
     ///
     /// # Errors
     /// Fails in the same cases as `rotate`.
-    pub async fn resume(&self, progress: &ProgressReporter) -> Result<(), Status> {
+    pub async fn resume(&self, term: Term, progress: &ProgressReporter) -> Result<(), Status> {
         let stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
         if stage.is_resumable() {
-            return self.rotate(progress).await;
+            return self.rotate(term, progress).await;
         }
-        self.roll_out(progress, &stage).await
+        self.roll_out(term, progress, &stage).await
     }
 
     /// Completes a CA rotation by dropping the previous CAs.
     ///
     /// # Errors
     /// Fails in the same cases as `rotate`, and if no rotation is ready to be completed.
-    pub async fn finish(&self, progress: &ProgressReporter) -> Result<(), Status> {
+    pub async fn finish(&self, term: Term, progress: &ProgressReporter) -> Result<(), Status> {
         let current = self.trust.signing_cas();
         let stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
         if stage.generations.next.is_some() {
@@ -195,12 +195,12 @@ impl Authorities {
             ));
         }
         if current.are_rotating() {
-            self.roll_out(progress, &stage).await?;
+            self.roll_out(term, progress, &stage).await?;
         }
         let final_stage =
             CaKeySet { bundles: current.signing_certificates(), keys: current.keys_pem(), next: None, previous: None };
         let final_stage = CaRotationStage::new(final_stage).map_err(|error| internal(&error))?;
-        self.roll_out(progress, &final_stage).await?;
+        self.roll_out(term, progress, &final_stage).await?;
         progress.report("dropped the previous CAs".to_owned()).await;
         Ok(())
     }
@@ -218,16 +218,13 @@ impl Authorities {
     }
 
     /// Installs a rotation stage on all masters, and waits until all masters and nodes report it.
-    async fn roll_out(&self, progress: &ProgressReporter, stage: &CaRotationStage) -> Result<(), Status> {
+    async fn roll_out(&self, term: Term, progress: &ProgressReporter, stage: &CaRotationStage) -> Result<(), Status> {
         let since = Instant::now();
         let mut last_reported = String::new();
+        require_lease(&self.replica, term).await?;
         records::set_active_cas(&self.replica, &stage.trust, &stage.signs_with, Timestamp::now()).await?;
         loop {
-            if self.replica.leadership().borrow().leading.is_none() {
-                return Err(Status::unavailable(
-                    "this master is no longer the leader; run the same command again to resume",
-                ));
-            }
+            require_lease(&self.replica, term).await?;
             for member in self.members.cached() {
                 self.install(&member, stage).await.unwrap_or_else(|status| {
                     tracing::warn!(

@@ -22,7 +22,7 @@ use tonic::Status;
 use crate::operations::rotation::ca_rotation::Authorities;
 use crate::operations::rotation::encryption_keys::EncryptionKeys;
 use crate::peers::members::Members;
-use crate::pki::rotation_state::{KeyRotationLock, ProgressReporter};
+use crate::pki::rotation_state::{KeyRotationLock, ProgressReporter, require_lease};
 use crate::pki::token_signing::SigningKeys;
 use crate::storage::records;
 
@@ -50,13 +50,13 @@ impl Rotations {
     /// Starts a rotation on this master if it leads, or else forwards the request to the leader.
     ///
     /// # Errors
-    /// Fails if there is no leader, and with `ABORTED` if another rotation is in progress.
+    /// Fails if no leader is confirmed in time, and with `ABORTED` if another rotation is in progress.
     pub async fn rotate(&self, what: What) -> Result<RotationProgressStream, Status> {
-        let leadership = self.replica.leadership().borrow().clone();
-        if leadership.leading.is_some() {
-            return self.rotate_as_leader(what);
-        }
-        let leader = self.members.remote_leader().ok_or_else(|| Status::unavailable("no leader; try again"))?;
+        // A read waits until a quorum confirms a leader, so the request outlasts an election.
+        self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let Some(leader) = self.members.remote_leader() else {
+            return self.rotate_as_leader(what).await;
+        };
         let mut client = self.members.client(&leader, TrafficClass::General);
         let response = client.rotate(pb::RotateRequest { what: what.into() }).await.map_err(explain_interruption)?;
         Ok(response.into_inner().map_err(explain_interruption).boxed())
@@ -66,10 +66,9 @@ impl Rotations {
     ///
     /// # Errors
     /// Fails if this member is not the leader, and with `ABORTED` if another rotation is in progress.
-    pub fn rotate_as_leader(&self, what: What) -> Result<RotationProgressStream, Status> {
-        if self.replica.leadership().borrow().leading.is_none() {
-            return Err(Status::failed_precondition("this master is not the leader; try again"));
-        }
+    pub async fn rotate_as_leader(&self, what: What) -> Result<RotationProgressStream, Status> {
+        let term = self.replica.leadership().borrow().term;
+        require_lease(&self.replica, term).await?;
         let Some(guard) = self.rotation_lock.try_lock() else {
             return Err(Status::aborted("another rotation is in progress; wait until it has finished"));
         };
@@ -79,11 +78,11 @@ impl Rotations {
             let progress = ProgressReporter(sender.clone());
             let result = match what {
                 What::DataKey => rotations.encryption_keys.rotate(&progress).await,
-                What::Issuers => rotations.authorities.rotate(&progress).await,
-                What::IssuersFinish => rotations.authorities.finish(&progress).await,
+                What::Issuers => rotations.authorities.rotate(term, &progress).await,
+                What::IssuersFinish => rotations.authorities.finish(term, &progress).await,
                 What::TokenKey => rotations.signing_keys.rotate(&progress).await,
                 What::TokenKeyFinish => rotations.signing_keys.finish(&progress).await,
-                What::IssuersResume => rotations.authorities.resume(&progress).await,
+                What::IssuersResume => rotations.authorities.resume(term, &progress).await,
                 What::RevokeTokens => rotations.revoke_tokens(&progress).await,
                 What::Unspecified => Err(Status::invalid_argument("this master does not know that rotation")),
             };
