@@ -24,9 +24,9 @@ use crate::controllers::{cloud_controller, token_secrets};
 use crate::leader::{LeaderContext, Task};
 use crate::membership::fence::{self, Fence};
 use crate::membership::{address_change, hash_check, heartbeat_relay, maintenance, memory, voter};
+use crate::operations::rolling::UpgradeDriver;
+use crate::operations::rolling::versions::StateVersionUpgrader;
 use crate::operations::rotation::Rotations;
-use crate::operations::upgrade::UpgradeDriver;
-use crate::operations::upgrade::versions::StateVersionUpgrader;
 use crate::operations::{backup, manifests};
 use crate::server::audit::FileAuditLog;
 use crate::startup::handlers;
@@ -509,7 +509,7 @@ fn spawn_monitoring(
     tasks.restarting("salvage-advice", move || crate::status::salvage::log_advice(reporter.clone()));
 
     let replica = store.replica.clone();
-    tasks.restarting("upgrade-metrics", move || crate::status::upgrade::export_gauge(replica.clone()));
+    tasks.restarting("upgrade-metrics", move || crate::status::rolling::export_gauge(replica.clone()));
 
     if let Some(prometheus) = extensions.prometheus.clone() {
         let stop = tasks.stop_token();

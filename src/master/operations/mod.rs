@@ -5,5 +5,5 @@
 pub(crate) mod acme;
 pub(crate) mod backup;
 pub(crate) mod manifests;
+pub(crate) mod rolling;
 pub(crate) mod rotation;
-pub(crate) mod upgrade;

@@ -21,7 +21,7 @@ use crate::grpc::join::Registrar;
 use crate::grpc::node::NodeGrpcService;
 use crate::grpc::peer::PeerService;
 use crate::network::{FeedService, checks};
-use crate::operations::upgrade::UpgradeService;
+use crate::operations::rolling::UpgradeService;
 use crate::server::audit_layer;
 use crate::server::listeners::ListenerRequestHandlers;
 use crate::server::revocation::{identity_check, revocation_watch};

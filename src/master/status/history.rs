@@ -23,8 +23,8 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::peers::members::Members;
-use crate::status::upgrade as report;
-use crate::storage::upgrade::{self as upgrade_record, Operation, UpgradePhase, UpgradeRecord};
+use crate::status::rolling as report;
+use crate::storage::rolling::{self as upgrade_record, Operation, UpgradePhase, UpgradeRecord};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of samples: 30 minutes.
@@ -251,7 +251,7 @@ mod tests {
     use control::object::header::NodeReadiness::{NotReady, Ready, Unknown};
 
     use super::*;
-    use crate::storage::upgrade::UpgradeHeader;
+    use crate::storage::rolling::UpgradeHeader;
 
     fn timeline(history: &ClusterHistory) -> Vec<String> {
         let document = history.to_json();

@@ -19,11 +19,11 @@ mod node_summary;
 mod nodes;
 mod ports;
 mod redundancy;
+pub(crate) mod rolling;
 pub(crate) mod salvage;
 pub(crate) mod snapshots;
 mod store;
 mod summary;
-pub(crate) mod upgrade;
 mod write_probe;
 
 use std::fmt::Display;
@@ -129,7 +129,7 @@ impl Reporter {
             automatic_snapshots: Some(crate::status::snapshots::status(&self.config, &state)),
             ..Default::default()
         };
-        crate::status::upgrade::add_to_cluster_status(&mut status, &state);
+        crate::status::rolling::add_to_cluster_status(&mut status, &state);
 
         let finish = move || (conclude(status, problems, effects, &applications), full_messages(&applications));
         let (mut status, messages) = task::blocking(finish).await;

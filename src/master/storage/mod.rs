@@ -5,4 +5,4 @@ pub(crate) mod fsync_latency;
 pub(crate) mod limits;
 pub(crate) mod ranges;
 pub(crate) mod records;
-pub(crate) mod upgrade;
+pub(crate) mod rolling;

@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::machines::Machines;
 use crate::peers::members::Members;
 use crate::status::Reporter;
-use crate::storage::upgrade::{self as record, UpgradeRecord};
+use crate::storage::rolling::{self as record, UpgradeRecord};
 
 /// The label of the simulated nodes of `hactl-bench nodes`, which are not machines.
 const HOLLOW_LABEL: &str = "hactl.io/hollow";

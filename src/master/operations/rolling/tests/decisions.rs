@@ -9,12 +9,12 @@ use serde_json::json;
 
 use super::fake::{FakeWorld, Fault, NewBinary, STATE_VERSION, checksum};
 use super::{cluster, request};
-use crate::operations::upgrade::cluster::{ClusterView, MachineView, NO_SESSION};
-use crate::operations::upgrade::decide::{UpgradeDecision, UpgradeStep, machines_to_describe};
-use crate::operations::upgrade::plan::plan;
-use crate::status::upgrade as report;
-use crate::storage::upgrade::MachineUpgradeState::{self, Restarting, Restoring, Staged, Unknown, Upgraded};
-use crate::storage::upgrade::{MachineUpgradeRecord, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord};
+use crate::operations::rolling::cluster::{ClusterView, MachineView, NO_SESSION};
+use crate::operations::rolling::decide::{UpgradeDecision, UpgradeStep, machines_to_describe};
+use crate::operations::rolling::plan::plan;
+use crate::status::rolling as report;
+use crate::storage::rolling::MachineUpgradeState::{self, Restarting, Restoring, Staged, Unknown, Upgraded};
+use crate::storage::rolling::{MachineUpgradeRecord, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord};
 
 fn described(world: &FakeWorld) -> ClusterView {
     let mut view = world.view();

@@ -17,12 +17,12 @@ use tokio::time::Instant;
 use super::fake::{FakeCluster, FakeMachine, FakeWorld, Fault, NewBinary, STATE_VERSION};
 use super::{cluster, request};
 use crate::leader::LeaderContext;
-use crate::operations::upgrade::cluster::skipped_state_versions;
-use crate::operations::upgrade::driver::UpgradeDriver;
-use crate::operations::upgrade::service::UpgradeOperations;
-use crate::operations::upgrade::versions::StateVersionUpgrader;
-use crate::status::upgrade as report;
-use crate::storage::upgrade::{self as record, MachineUpgradeState, UpgradePhase, UpgradeRecord};
+use crate::operations::rolling::cluster::skipped_state_versions;
+use crate::operations::rolling::driver::UpgradeDriver;
+use crate::operations::rolling::service::UpgradeOperations;
+use crate::operations::rolling::versions::StateVersionUpgrader;
+use crate::status::rolling as report;
+use crate::storage::rolling::{self as record, MachineUpgradeState, UpgradePhase, UpgradeRecord};
 
 const TICK: Duration = Duration::from_millis(200);
 

@@ -12,7 +12,7 @@ use rpc::pb::apply_settings_request::Action;
 use rpc::pb::upgrade_attempt::Phase;
 use tokio::time::Instant;
 
-use crate::operations::upgrade::cluster::{ClusterView, MachineView, UpgradeTarget};
+use crate::operations::rolling::cluster::{ClusterView, MachineView, UpgradeTarget};
 
 /// The state version of the fake cluster and of its old binary.
 pub const STATE_VERSION: u32 = 5;

@@ -7,7 +7,7 @@
 //!   any master   record ─▶ report                   status, problems and the gauge
 //! ```
 //! `plan`, `decide`, `health`, `reboot` and `restart` are pure. The agent on each machine (`rpc::machine`) replaces the
-//! binary. The record is in `storage::upgrade`, and the report in `status::upgrade`.
+//! binary. The record is in `storage::rolling`, and the report in `status::rolling`.
 //!
 //! **Invariant:** the record states that a machine will be restarted before its agent is told so, and at most one
 //! machine is restarted at a time.

@@ -18,9 +18,9 @@ use state::State;
 
 use super::decide::{UpgradeDecision, UpgradeStep, watched};
 use super::plan::{self, UpgradePlan};
-use crate::status::upgrade as report;
-use crate::storage::upgrade::MachineUpgradeState::{Draining, Pending, Restarting, Upgraded};
-use crate::storage::upgrade::{MachineUpgradeRecord, UpgradePhase, UpgradeRecord, bounded};
+use crate::status::rolling as report;
+use crate::storage::rolling::MachineUpgradeState::{Draining, Pending, Restarting, Upgraded};
+use crate::storage::rolling::{MachineUpgradeRecord, UpgradePhase, UpgradeRecord, bounded};
 
 /// Time for each of a drain, a reboot, the return of the pods and the rebalancing, besides the pods' grace periods. It
 /// exceeds the time that one pod gets to move.

@@ -7,7 +7,7 @@ use rpc::pb;
 use rpc::pb::upgrade_attempt::Phase as AttemptPhase;
 
 use super::cluster::{ClusterView, MachineView};
-use crate::storage::upgrade::{MachineUpgradeRecord, MachineUpgradeState, WireRequirement, bounded, label};
+use crate::storage::rolling::{MachineUpgradeRecord, MachineUpgradeState, WireRequirement, bounded, label};
 
 /// Maximum number of errors, and of warnings, in a plan. The plan lists every machine nevertheless.
 const MAX_MESSAGES: usize = 20;

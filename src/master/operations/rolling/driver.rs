@@ -26,8 +26,8 @@ use super::reboot::PodWork;
 use super::restart;
 use crate::error::Error;
 use crate::leader::{LeaderContext, offload};
-use crate::status::upgrade as report;
-use crate::storage::upgrade::{
+use crate::status::rolling as report;
+use crate::storage::rolling::{
     self as record, MachineUpgradeRecord, MachineUpgradeState, Operation, TargetBinary, UpgradeHeader, UpgradePhase,
     UpgradeRecord,
 };

@@ -8,10 +8,10 @@ use rpc::pb;
 use rpc::pb::upgrade_status::Phase as WirePhase;
 use state::State;
 
-use crate::storage::upgrade::MachineUpgradeState::{
+use crate::storage::rolling::MachineUpgradeState::{
     self, Draining, Pending, Restarting, Restored, Restoring, RollbackFailed, Staged, Upgraded,
 };
-use crate::storage::upgrade::{self as record, Operation, UpgradeHeader, UpgradePhase, UpgradeRecord, label};
+use crate::storage::rolling::{self as record, Operation, UpgradeHeader, UpgradePhase, UpgradeRecord, label};
 
 /// Maximum number of names in one list of a message.
 const MAX_NAMES: usize = 5;

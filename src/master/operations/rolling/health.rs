@@ -7,7 +7,7 @@ use rpc::pb;
 use rpc::pb::pod_test::Phase;
 
 use super::cluster::{MachineView, NO_SESSION, RESTART_PENDING};
-use crate::storage::upgrade::{MachineUpgradeRecord, MachineUpgradeState, bounded};
+use crate::storage::rolling::{MachineUpgradeRecord, MachineUpgradeState, bounded};
 
 impl MachineView {
     fn pod_test(&self) -> Option<&pb::PodTest> {

@@ -18,10 +18,10 @@ use super::cluster::{ClusterView, MachineView};
 use super::plan::{incompatibility, version_mismatch};
 use super::reboot::{self, PodWork};
 use super::restart;
-use crate::storage::upgrade::MachineUpgradeState::{
+use crate::storage::rolling::MachineUpgradeState::{
     self, Pending, Restarting, Restored, Restoring, RollbackFailed, Skipped, Staged, UpToDate, Upgraded,
 };
-use crate::storage::upgrade::{
+use crate::storage::rolling::{
     MachineUpgradeRecord, Operation, UpgradeHeader, UpgradePhase, UpgradeRecord, bounded, label,
 };
 

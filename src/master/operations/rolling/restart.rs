@@ -19,10 +19,10 @@ use super::decide::{
     RESTART_TIMEOUT, SETTLING_TIME, UNAVAILABLE_TIMEOUT, UpgradeDecision, UpgradeStep, next_to_restore,
     next_to_upgrade, watched,
 };
-use crate::storage::upgrade::MachineUpgradeState::{
+use crate::storage::rolling::MachineUpgradeState::{
     Restarting, Restored, Restoring, RollbackFailed, Skipped, Staged, UpToDate, Upgraded,
 };
-use crate::storage::upgrade::{MachineUpgradeRecord, UpgradePhase, UpgradeRecord};
+use crate::storage::rolling::{MachineUpgradeRecord, UpgradePhase, UpgradeRecord};
 
 /// Time for which a rollback waits for a machine. It covers the machine's own return to its previous values.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(90);

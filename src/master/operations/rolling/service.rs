@@ -17,9 +17,9 @@ use crate::leader::offload;
 use crate::machines::Machines;
 use crate::server::audit_layer::add_audit_details;
 use crate::server::request::{caller, require_admin};
-use crate::status::upgrade as report;
+use crate::status::rolling as report;
 use crate::storage::records;
-use crate::storage::upgrade::{
+use crate::storage::rolling::{
     self as record, MachineUpgradeState, Operation, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord, label,
 };
 
