@@ -22,7 +22,7 @@ use http::{Method, Request};
 use http_body_util::BodyExt as _;
 use master::leader::{LeaderContext, NodeHeartbeats, Task};
 use master::sessions::{SessionDependencies, SessionManager};
-use master::{StateVersionUpgrader, StoreLimits, UpgradeDriver};
+use master::{RollingDriver, StateVersionUpgrader, StoreLimits};
 use replica::Replica;
 use rpc::pb;
 use serde_json::Value;
@@ -238,7 +238,7 @@ impl SimControlPlane {
             if let Some(machines) = cluster.plan_machines.get() {
                 let target = machines.target(id);
                 let context = leader.clone();
-                let drive = move |term| UpgradeDriver::new(target.clone(), context.clone(), term).run();
+                let drive = move |term| RollingDriver::new(target.clone(), context.clone(), term).run();
                 Task::new("upgrade", drive).surviving_lease_lapses().spawn(&tasks, &replica);
             }
             tokio::join!(

@@ -61,7 +61,7 @@ pub use membership::fence::known_epoch;
 pub use membership::tunnel_probe::TUNNEL_PROBE;
 pub use operations::backup::auto::check_name as check_snapshot_name;
 pub use operations::rolling::versions::StateVersionUpgrader;
-pub use operations::rolling::{ClusterView, MachineView, UpgradeDriver, UpgradeOperations, UpgradeTarget};
+pub use operations::rolling::{ClusterView, MachineView, RollingDriver, RollingOperations, RollingTarget};
 pub use peers::port_probe::connect as probe_tcp;
 pub use pki::key_files;
 pub use pki::trust::{RenewalOptions, renew_offline, repair_node_certificate};

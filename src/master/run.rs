@@ -24,7 +24,7 @@ use crate::controllers::{cloud_controller, token_secrets};
 use crate::leader::{LeaderContext, Task};
 use crate::membership::fence::{self, Fence};
 use crate::membership::{address_change, hash_check, heartbeat_relay, maintenance, memory, voter};
-use crate::operations::rolling::UpgradeDriver;
+use crate::operations::rolling::RollingDriver;
 use crate::operations::rolling::versions::StateVersionUpgrader;
 use crate::operations::rotation::Rotations;
 use crate::operations::{backup, manifests};
@@ -218,12 +218,12 @@ fn spawn_network_feed(tasks: &Supervisor, leader: &LeaderContext, services: &Ser
 fn spawn_leader_tasks(tasks: &Supervisor, leader: LeaderContext, operations: &Operations) {
     let replica = &leader.replica;
 
-    let cluster = operations.upgrade_target.clone();
+    let cluster = operations.rolling_target.clone();
     let context = leader.clone();
-    let drive = move |term| UpgradeDriver::new(cluster.clone(), context.clone(), term).run();
+    let drive = move |term| RollingDriver::new(cluster.clone(), context.clone(), term).run();
     Task::new("upgrade", drive).surviving_lease_lapses().spawn(tasks, replica);
 
-    let upgrader = Arc::new(StateVersionUpgrader::new(operations.upgrade_target.clone()));
+    let upgrader = Arc::new(StateVersionUpgrader::new(operations.rolling_target.clone()));
     Task::new("state-version", move |_| upgrader.clone().run()).spawn(tasks, replica);
 
     let context = Arc::new(leader.clone());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use control::object::header::NodeHeader;
 use futures::StreamExt as _;
-use master::{ClusterView, MachineView, UpgradeTarget};
+use master::{ClusterView, MachineView, RollingTarget};
 use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError};
 use rpc::pb;
 use rpc::pb::upgrade_attempt::Phase;
@@ -65,7 +65,7 @@ fn build() -> pb::BinaryBuild {
 
 impl SimMachines {
     /// Returns the cluster as this member reaches it.
-    pub fn target(self: &Arc<Self>, member: u64) -> Arc<dyn UpgradeTarget> {
+    pub fn target(self: &Arc<Self>, member: u64) -> Arc<dyn RollingTarget> {
         Arc::new(SimTarget { machines: self.clone(), member })
     }
 
@@ -95,7 +95,7 @@ struct SimTarget {
 }
 
 #[async_trait]
-impl UpgradeTarget for SimTarget {
+impl RollingTarget for SimTarget {
     async fn survey(&self) -> ClusterView {
         let Self { machines, member } = self;
         let cluster = &machines.cluster;

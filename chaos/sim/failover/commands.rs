@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use master::UpgradeOperations;
+use master::RollingOperations;
 use rpc::pb;
 use rpc::pb::upgrade_machine::State as MachineState;
 use rpc::pb::upgrade_status::Phase;
@@ -38,11 +38,11 @@ impl SimRunner<'_> {
     }
 
     /// Returns the operations as the leader offers them.
-    fn operations(&self) -> Result<UpgradeOperations> {
+    fn operations(&self) -> Result<RollingOperations> {
         let id = self.cluster.leader().context("there is no leader")?;
         let replica = self.cluster.process(id).context("the leader does not run")?.replica;
         let cluster = self.cluster.clone();
-        Ok(UpgradeOperations {
+        Ok(RollingOperations {
             cluster: self.machines.target(id),
             replica,
             now: Arc::new(move || cluster.wall_clock(id)),

@@ -95,7 +95,7 @@ pub fn grpc_api(
         rotations: operations.rotations.clone(),
         authorities: operations.rotations.authorities.clone(),
     };
-    let upgrade = UpgradeService::new(operations.upgrade_target.clone());
+    let upgrade = UpgradeService::new(operations.rolling_target.clone());
     let bench = BenchGrpcService { replica: store.replica.clone(), data_dir: config.data_dir.clone() };
 
     let node = NodeGrpcService {

@@ -30,7 +30,7 @@ pub struct Operations {
     pub checks: HealthChecks,
     pub cluster_api: Arc<MasterClusterApi>,
     pub machines: Machines,
-    pub upgrade_target: Arc<LiveCluster>,
+    pub rolling_target: Arc<LiveCluster>,
     pub rotations: Rotations,
     pub capturer: Capturer,
 }
@@ -99,7 +99,7 @@ impl Operations {
             sessions: services.sessions.clone(),
             runtime: Handle::current(),
         };
-        let upgrade_target = Arc::new(LiveCluster {
+        let rolling_target = Arc::new(LiveCluster {
             config: config.clone(),
             consensus: consensus.clone(),
             replica: replica.clone(),
@@ -111,7 +111,7 @@ impl Operations {
         let rotations = rotations(config, identity, store, &services.sessions, &reporter);
         let capturer =
             Capturer { config: config.clone(), replica: replica.clone(), trust: trust.clone(), keys: keys.clone() };
-        Self { reporter, checks, cluster_api, machines, upgrade_target, rotations, capturer }
+        Self { reporter, checks, cluster_api, machines, rolling_target, rotations, capturer }
     }
 }
 

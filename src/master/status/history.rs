@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::peers::members::Members;
 use crate::status::rolling as report;
-use crate::storage::rolling::{self as upgrade_record, Operation, UpgradePhase, UpgradeRecord};
+use crate::storage::rolling::{self as operation_record, Operation, OperationPhase, OperationRecord};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of samples: 30 minutes.
@@ -121,8 +121,8 @@ impl ClusterHistory {
 
     /// Records a new phase of an upgrade. The times of its start and end come from the record, so that a master which
     /// the upgrade has restarted still shows them.
-    fn add_upgrade_phase(&self, now_ms: i64, upgrade: &UpgradeRecord, is_new: bool) {
-        let header = &upgrade.header;
+    fn add_operation_phase(&self, now_ms: i64, operation: &OperationRecord, is_new: bool) {
+        let header = &operation.header;
         let is_upgrade = header.operation == Operation::Upgrade;
         let target = if is_upgrade { report::target(header) } else { "machines".to_owned() };
         let add = |time_ms, message| self.add_entry(time_ms, "Upgrade", target.clone(), message);
@@ -130,12 +130,12 @@ impl ClusterHistory {
             add(header.started.saturating_mul(1000), format!("{} started", report::title(header)));
         }
         match header.phase {
-            UpgradePhase::RollingBack if is_upgrade => {
+            OperationPhase::RollingBack if is_upgrade => {
                 add(now_ms, format!("rolling back the upgrade: {}", header.failure))
             }
-            UpgradePhase::Dismissed if !is_new => {}
+            OperationPhase::Dismissed if !is_new => {}
             phase if phase.is_running() => {}
-            _ => add(header.finished.saturating_mul(1000), report::summary(upgrade)),
+            _ => add(header.finished.saturating_mul(1000), report::summary(operation)),
         }
     }
 }
@@ -224,24 +224,26 @@ impl Recorder {
     }
 
     async fn record_upgrades(&self, history: &ClusterHistory) {
-        let mut recorded: Option<(String, UpgradePhase)> = None;
+        let mut recorded: Option<(String, OperationPhase)> = None;
         loop {
             let state = self.replica.local_state();
             let revision = state.revision();
-            let current = upgrade_record::header(&state).map(|header| (header.id, header.phase));
+            let current = operation_record::header(&state).map(|header| (header.id, header.phase));
             // The whole record has an entry for each machine, so it is read only once in each phase.
             let changed = (current != recorded).then_some(state);
             if let Some(state) = changed {
                 let is_new = recorded.as_ref().map(|(id, _)| id) != current.as_ref().map(|(id, _)| id);
-                let load = task::blocking(move || UpgradeRecord::load(&state));
+                let load = task::blocking(move || OperationRecord::load(&state));
                 match task::catch_panic("status", "upgrade record", load).await {
-                    Ok(Some(upgrade)) => history.add_upgrade_phase(Timestamp::now().as_millisecond(), &upgrade, is_new),
+                    Ok(Some(operation)) => {
+                        history.add_operation_phase(Timestamp::now().as_millisecond(), &operation, is_new)
+                    }
                     Ok(None) => {}
                     Err(error) => tracing::error!(%error, "failed to read the upgrade record"),
                 }
                 recorded = current;
             }
-            upgrade_record::changed(&self.replica, revision).await;
+            operation_record::changed(&self.replica, revision).await;
         }
     }
 }
@@ -251,7 +253,7 @@ mod tests {
     use control::object::header::NodeReadiness::{NotReady, Ready, Unknown};
 
     use super::*;
-    use crate::storage::rolling::UpgradeHeader;
+    use crate::storage::rolling::OperationHeader;
 
     fn timeline(history: &ClusterHistory) -> Vec<String> {
         let document = history.to_json();
@@ -273,8 +275,9 @@ mod tests {
     #[test]
     fn the_history_is_bounded_and_node_failures_displace_no_upgrade() {
         let history = ClusterHistory::default();
-        let header = UpgradeHeader { phase: UpgradePhase::Succeeded, started: 1, finished: 2, ..Default::default() };
-        history.add_upgrade_phase(9_000, &UpgradeRecord { header, machines: Vec::new() }, true);
+        let header =
+            OperationHeader { phase: OperationPhase::Succeeded, started: 1, finished: 2, ..Default::default() };
+        history.add_operation_phase(9_000, &OperationRecord { header, machines: Vec::new() }, true);
         for time in 3_000..4_000 {
             history.add_node_change(time, &time.to_string(), Some(Ready), Some(Unknown));
             history.add_sample(time, 0.0, Vec::new());

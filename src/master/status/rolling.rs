@@ -1,4 +1,4 @@
-//! Describes an upgrade for people and for monitoring: its status, its part of `cluster status`, and its gauge.
+//! Describes a rolling operation for people and monitoring: its status, its part of `cluster status`, and its gauge.
 
 use std::collections::BTreeMap;
 
@@ -8,28 +8,28 @@ use rpc::pb;
 use rpc::pb::upgrade_status::Phase as WirePhase;
 use state::State;
 
-use crate::storage::rolling::MachineUpgradeState::{
-    self, Draining, Pending, Restarting, Restored, Restoring, RollbackFailed, Staged, Upgraded,
+use crate::storage::rolling::MachineState::{
+    self, Done, Pending, Preparing, Restarting, Restored, Restoring, RollbackFailed, Staged,
 };
-use crate::storage::rolling::{self as record, Operation, UpgradeHeader, UpgradePhase, UpgradeRecord, label};
+use crate::storage::rolling::{self as record, Operation, OperationHeader, OperationPhase, OperationRecord, label};
 
 /// Maximum number of names in one list of a message.
 const MAX_NAMES: usize = 5;
 const SKEW_REMEDY: &str = "Upgrade the remaining machines: see `hactl cluster upgrade --help`";
 
-/// Returns the status of an upgrade, with all its machines.
-pub fn status(upgrade: &UpgradeRecord) -> pb::UpgradeStatus {
-    let header = &upgrade.header;
+/// Returns the status of an operation, with all its machines.
+pub fn status(operation: &OperationRecord) -> pb::UpgradeStatus {
+    let header = &operation.header;
     let phase = match header.phase {
-        UpgradePhase::Staging => WirePhase::Staging,
-        UpgradePhase::Upgrading | UpgradePhase::Rebooting | UpgradePhase::Reconfiguring => WirePhase::Upgrading,
-        UpgradePhase::RollingBack => WirePhase::RollingBack,
-        UpgradePhase::CleaningUp | UpgradePhase::Rebalancing => WirePhase::CleaningUp,
-        UpgradePhase::Succeeded => WirePhase::Succeeded,
-        UpgradePhase::RolledBack => WirePhase::RolledBack,
-        UpgradePhase::Failed => WirePhase::Failed,
-        UpgradePhase::Dismissed => return pb::UpgradeStatus::default(),
-        UpgradePhase::Unknown => WirePhase::Unknown,
+        OperationPhase::Staging => WirePhase::Staging,
+        OperationPhase::Upgrading | OperationPhase::Rebooting | OperationPhase::Reconfiguring => WirePhase::Upgrading,
+        OperationPhase::RollingBack => WirePhase::RollingBack,
+        OperationPhase::CleaningUp | OperationPhase::Rebalancing => WirePhase::CleaningUp,
+        OperationPhase::Succeeded => WirePhase::Succeeded,
+        OperationPhase::RolledBack => WirePhase::RolledBack,
+        OperationPhase::Failed => WirePhase::Failed,
+        OperationPhase::Dismissed => return pb::UpgradeStatus::default(),
+        OperationPhase::Unknown => WirePhase::Unknown,
     };
     let binaries = header.binaries.iter().map(|binary| pb::UpgradeBinary {
         sha256: binary.sha256.clone(),
@@ -38,18 +38,18 @@ pub fn status(upgrade: &UpgradeRecord) -> pb::UpgradeStatus {
         version: binary.version.clone(),
         ..pb::UpgradeBinary::default()
     });
-    let operation = match header.operation {
+    let kind = match header.operation {
         Operation::Upgrade => pb::RollingOperation::Upgrade,
         Operation::Reboot => pb::RollingOperation::Reboot,
         Operation::Restart => pb::RollingOperation::Restart,
     };
     pb::UpgradeStatus {
-        operation: operation.into(),
+        operation: kind.into(),
         id: header.id.clone(),
         phase: phase.into(),
         binaries: binaries.collect(),
-        machines: upgrade.machines.iter().map(Into::into).collect(),
-        summary: summary(upgrade),
+        machines: operation.machines.iter().map(Into::into).collect(),
+        summary: summary(operation),
         failure: header.failure.clone(),
         user: header.user.clone(),
         started: header.started,
@@ -58,13 +58,13 @@ pub fn status(upgrade: &UpgradeRecord) -> pb::UpgradeStatus {
 }
 
 /// Names the build to which an upgrade leads, such as `hactl 0.2.0`.
-pub fn target(header: &UpgradeHeader) -> String {
+pub fn target(header: &OperationHeader) -> String {
     let version = header.binaries.iter().map(|binary| &binary.version).find(|version| !version.is_empty());
     version.map_or_else(|| "the new binary".to_owned(), |version| format!("hactl {version}"))
 }
 
 /// Names an operation, such as `an upgrade to hactl 0.2.0`.
-pub fn title(header: &UpgradeHeader) -> String {
+pub fn title(header: &OperationHeader) -> String {
     match header.operation {
         Operation::Upgrade => format!("an upgrade to {}", target(header)),
         Operation::Reboot => "a reboot of the machines".to_owned(),
@@ -76,65 +76,65 @@ pub fn title(header: &UpgradeHeader) -> String {
     }
 }
 
-/// Describes the current step or the outcome of an upgrade in one line.
-pub fn summary(upgrade: &UpgradeRecord) -> String {
-    let header = &upgrade.header;
-    let target = target(&upgrade.header);
-    let count = |states: &[MachineUpgradeState]| {
-        upgrade.machines.iter().filter(|machine| states.contains(&machine.state)).count()
-    };
-    let done = count(&[Upgraded]);
-    let total = count(&[Pending, Staged, Draining, Restarting, Upgraded]);
+/// Describes the current step or the outcome of an operation in one line.
+pub fn summary(operation: &OperationRecord) -> String {
+    let header = &operation.header;
+    let target = target(&operation.header);
+    let count =
+        |states: &[MachineState]| operation.machines.iter().filter(|machine| states.contains(&machine.state)).count();
+    let done = count(&[Done]);
+    let total = count(&[Pending, Staged, Preparing, Restarting, Done]);
     let is_reboot = header.operation == Operation::Reboot;
     let is_restart = header.operation == Operation::Restart;
     let step = match header.phase {
-        UpgradePhase::Rebooting => match upgrade.in_state(Draining).chain(upgrade.in_state(Restarting)).next() {
-            Some(machine) if machine.state == Draining => {
+        OperationPhase::Rebooting => match operation.in_state(Preparing).chain(operation.in_state(Restarting)).next() {
+            Some(machine) if machine.state == Preparing => {
                 format!("draining {} ({} of {total})", machine.name, done + 1)
             }
             Some(machine) => format!("rebooting {} ({} of {total})", machine.name, done + 1),
             None => format!("{done} of {total} machines rebooted"),
         },
-        UpgradePhase::Rebalancing => "rebalancing the pods".to_owned(),
-        UpgradePhase::Succeeded if is_reboot => format!("{done} of {total} machines rebooted"),
+        OperationPhase::Rebalancing => "rebalancing the pods".to_owned(),
+        OperationPhase::Succeeded if is_reboot => format!("{done} of {total} machines rebooted"),
         _ if is_reboot => format!("the reboot stopped after {done} of {total} machines: {}", header.failure),
-        UpgradePhase::Reconfiguring | UpgradePhase::Succeeded if is_restart && total == 0 => {
+        OperationPhase::Reconfiguring | OperationPhase::Succeeded if is_restart && total == 0 => {
             "no available machine needed a restart".to_owned()
         }
-        UpgradePhase::Reconfiguring => format!("{done} of {total} machines restarted"),
-        UpgradePhase::Succeeded if is_restart => format!("{done} of {total} machines restarted"),
-        UpgradePhase::RolledBack | UpgradePhase::Failed | UpgradePhase::Dismissed if is_restart => {
+        OperationPhase::Reconfiguring => format!("{done} of {total} machines restarted"),
+        OperationPhase::Succeeded if is_restart => format!("{done} of {total} machines restarted"),
+        OperationPhase::RolledBack | OperationPhase::Failed | OperationPhase::Dismissed if is_restart => {
             let undone = if header.settings == header.previous_settings { "" } else { ", and the change was undone" };
             format!("{} failed{undone}: {}", title(header), header.failure)
         }
-        UpgradePhase::Staging => format!("copying {target} to the machines ({} of {total})", count(&[Staged])),
-        UpgradePhase::Upgrading => match upgrade.in_state(Restarting).next() {
+        OperationPhase::Staging => format!("copying {target} to the machines ({} of {total})", count(&[Staged])),
+        OperationPhase::Upgrading => match operation.in_state(Restarting).next() {
             Some(machine) => format!("upgrading {} ({} of {total})", machine.name, done + 1),
             None => format!("{done} of {total} machines upgraded"),
         },
-        UpgradePhase::RollingBack => match upgrade.in_state(Restoring).chain(upgrade.in_state(Restarting)).next() {
+        OperationPhase::RollingBack => match operation.in_state(Restoring).chain(operation.in_state(Restarting)).next()
+        {
             Some(machine) => format!("rolling back {}", machine.name),
             None => "rolling back".to_owned(),
         },
-        UpgradePhase::CleaningUp => "removing the staged files".to_owned(),
-        UpgradePhase::Succeeded if done == 0 => format!("no machine needed an upgrade to {target}"),
-        UpgradePhase::Succeeded => format!("upgraded {done} machine{} to {target}", if done == 1 { "" } else { "s" }),
-        UpgradePhase::RolledBack if count(&[Restored]) == 0 => {
+        OperationPhase::CleaningUp => "removing the staged files".to_owned(),
+        OperationPhase::Succeeded if done == 0 => format!("no machine needed an upgrade to {target}"),
+        OperationPhase::Succeeded => format!("upgraded {done} machine{} to {target}", if done == 1 { "" } else { "s" }),
+        OperationPhase::RolledBack if count(&[Restored]) == 0 => {
             format!("the upgrade to {target} stopped before any machine was restarted: {}", header.failure)
         }
-        UpgradePhase::RolledBack => format!("the upgrade to {target} was rolled back: {}", header.failure),
-        UpgradePhase::Failed | UpgradePhase::Dismissed => {
+        OperationPhase::RolledBack => format!("the upgrade to {target} was rolled back: {}", header.failure),
+        OperationPhase::Failed | OperationPhase::Dismissed => {
             let mut text = format!("the upgrade to {target} failed: {}", header.failure);
             if count(&[RollbackFailed]) > 0 {
-                let names = names(upgrade.in_state(RollbackFailed).map(|machine| machine.name.as_str()));
+                let names = names(operation.in_state(RollbackFailed).map(|machine| machine.name.as_str()));
                 text.push_str(&format!("; {names} may still run the new binary"));
             }
-            if upgrade.in_state(RollbackFailed).any(|machine| machine.resumable) {
+            if operation.in_state(RollbackFailed).any(|machine| machine.resumable) {
                 text.push_str("; the rollback continues by itself when the machines are back");
             }
             text
         }
-        UpgradePhase::Unknown => "a later version of hactl has recorded an upgrade; ask a master that runs it".into(),
+        OperationPhase::Unknown => "a later version of hactl has recorded an upgrade; ask a master that runs it".into(),
     };
     if header.waiting_for.is_empty() { step } else { format!("{step}: {}", header.waiting_for) }
 }
@@ -147,46 +147,50 @@ pub fn names<'a>(names: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
-/// Adds a running or failed upgrade, and differences between the machines' versions, to the status of a cluster.
+/// Adds a running or failed operation, and differences between the machines' versions, to the status of a cluster.
 pub fn add_to_cluster_status(response: &mut pb::ClusterStatusResponse, state: &State) {
     const REMEDY: &str = "Upgrade again, or dismiss this with `hactl cluster upgrade --cancel`";
-    let upgrade = UpgradeRecord::load(state);
+    let operation = OperationRecord::load(state);
     let mut notices = Vec::new();
-    if let Some(upgrade) = &upgrade {
-        let summary = summary(upgrade);
-        let is_upgrade = upgrade.header.operation == Operation::Upgrade;
-        match upgrade.header.phase {
-            UpgradePhase::Failed | UpgradePhase::RolledBack if !is_upgrade => {
+    if let Some(operation) = &operation {
+        let summary = summary(operation);
+        let is_upgrade = operation.header.operation == Operation::Upgrade;
+        match operation.header.phase {
+            OperationPhase::Failed | OperationPhase::RolledBack if !is_upgrade => {
                 let remedy = "Repair the cause, and dismiss this with `hactl cluster reboot --cancel`";
                 response.problems.push(Problem::new(Code::RestartFailed, summary, remedy).into());
             }
-            UpgradePhase::Failed => response.problems.push(Problem::new(Code::UpgradeFailed, summary, REMEDY).into()),
-            UpgradePhase::RolledBack => {
+            OperationPhase::Failed => response.problems.push(Problem::new(Code::UpgradeFailed, summary, REMEDY).into()),
+            OperationPhase::RolledBack => {
                 notices.push(Problem::new(Code::UpgradeFailed, summary, REMEDY).with_severity(Severity::Notice));
             }
-            UpgradePhase::Succeeded | UpgradePhase::Dismissed => {
-                notices.extend(held_state_version(response, upgrade, state.version()));
+            OperationPhase::Succeeded | OperationPhase::Dismissed => {
+                notices.extend(held_state_version(response, operation, state.version()));
             }
             _ => {
-                let message = format!("{} is running: {summary}", title(&upgrade.header));
+                let message = format!("{} is running: {summary}", title(&operation.header));
                 let code = if is_upgrade { Code::UpgradeRunning } else { Code::RestartRunning };
-                notices.push(Problem::new(code, message, "").since(upgrade.header.started));
+                notices.push(Problem::new(code, message, "").since(operation.header.started));
             }
         }
-        response.upgrade = Some(pb::UpgradeStatus { machines: Vec::new(), ..status(upgrade) });
+        response.upgrade = Some(pb::UpgradeStatus { machines: Vec::new(), ..status(operation) });
     }
-    if !upgrade.is_some_and(|upgrade| upgrade.header.phase.is_running()) {
+    if !operation.is_some_and(|operation| operation.header.phase.is_running()) {
         notices.extend(version_skew(response));
     }
     response.notices.extend(rpc::problem::encode(notices));
 }
 
 /// Explains why the state version is lower than all masters support.
-fn held_state_version(response: &pb::ClusterStatusResponse, upgrade: &UpgradeRecord, current: u32) -> Option<Problem> {
+fn held_state_version(
+    response: &pb::ClusterStatusResponse,
+    operation: &OperationRecord,
+    current: u32,
+) -> Option<Problem> {
     let supported =
         response.members.iter().filter_map(|member| Some(member.status.as_ref()?.supported_version)).min()?;
     let is_node = |name: &&str| response.nodes.iter().any(|node| node.name == *name);
-    let outdated = upgrade.outdated();
+    let outdated = operation.outdated();
     let skipped = outdated.iter().map(String::as_str);
     let skipped = (supported > current).then(|| names(skipped.filter(is_node))).filter(|names| !names.is_empty())?;
     let message = format!(
@@ -218,11 +222,11 @@ fn version_skew(response: &pb::ClusterStatusResponse) -> Option<Problem> {
 pub async fn export_gauge(replica: Replica) {
     loop {
         let state = replica.local_state();
-        let upgrade = record::header(&state).filter(|header| header.operation == Operation::Upgrade);
-        let value = match upgrade.map(|header| (header.phase, header.failure.is_empty())) {
-            None | Some((UpgradePhase::Succeeded | UpgradePhase::Dismissed, _)) => 0.0,
-            Some((UpgradePhase::RolledBack, _)) => 3.0,
-            Some((UpgradePhase::Failed, _)) => 4.0,
+        let operation = record::header(&state).filter(|header| header.operation == Operation::Upgrade);
+        let value = match operation.map(|header| (header.phase, header.failure.is_empty())) {
+            None | Some((OperationPhase::Succeeded | OperationPhase::Dismissed, _)) => 0.0,
+            Some((OperationPhase::RolledBack, _)) => 3.0,
+            Some((OperationPhase::Failed, _)) => 4.0,
             Some((_, true)) => 1.0,
             Some((_, false)) => 2.0,
         };

@@ -1,5 +1,5 @@
-//! The replicated record of the running or last upgrade: one header, and one record per machine, so that the size of a
-//! step's write does not depend on the number of machines.
+//! The replicated record of the running or last rolling operation: one header, and one record per machine, so that the
+//! size of a step's write does not depend on the number of machines.
 //!
 //! Leadership passes between builds during an upgrade. Every field therefore has a default, unknown fields are written
 //! back unchanged, and a leader leaves a record with an unknown phase or state alone.
@@ -35,9 +35,9 @@ pub enum Operation {
     Restart,
 }
 
-/// The phase of an upgrade. `UpgradeStatus.Phase` in `upgrade.proto` describes the values.
+/// The phase of an operation. `UpgradeStatus.Phase` in `upgrade.proto` describes the values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum UpgradePhase {
+pub enum OperationPhase {
     Staging,
     Upgrading,
     /// The machines are drained and rebooted.
@@ -51,28 +51,33 @@ pub enum UpgradePhase {
     Succeeded,
     RolledBack,
     Failed,
-    /// An administrator has acknowledged a failed upgrade.
+    /// An administrator has acknowledged a failed operation.
     Dismissed,
     #[default]
     #[serde(other)]
     Unknown,
 }
 
-impl UpgradePhase {
-    /// Returns whether the upgrade has yet to end.
+impl OperationPhase {
+    /// Returns whether the operation has yet to end.
     pub fn is_running(self) -> bool {
         !matches!(self, Self::Succeeded | Self::RolledBack | Self::Failed | Self::Dismissed)
     }
 }
 
-/// The state of one machine in an upgrade. `UpgradeMachine.State` in `upgrade.proto` describes the values.
+/// The state of one machine in an operation. `UpgradeMachine.State` in `upgrade.proto` describes the values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MachineUpgradeState {
+pub enum MachineState {
     Pending,
+    /// The machine has all that its restart needs, such as the new binary.
     Staged,
-    Draining,
+    /// The pods leave the machine before its reboot.
+    #[serde(rename = "Draining")]
+    Preparing,
     Restarting,
-    Upgraded,
+    /// The machine is back from its restart, and healthy.
+    #[serde(rename = "Upgraded")]
+    Done,
     UpToDate,
     Skipped,
     Restoring,
@@ -110,13 +115,13 @@ pub struct WireRequirement {
     pub highest_needed: u32,
 }
 
-/// The part of an upgrade's record that concerns the whole cluster.
+/// The part of an operation's record that concerns the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct UpgradeHeader {
+pub struct OperationHeader {
     /// A random ID, which the agents store with their attempts.
     pub id: String,
-    /// The cluster epoch in which the upgrade started. It differs after a restore or recovery.
+    /// The cluster epoch in which the operation started. It differs after a restore or recovery.
     pub epoch: u64,
     /// The number of writes of the record. It makes each write change the header, and therefore its revision.
     pub sequence: u64,
@@ -129,7 +134,7 @@ pub struct UpgradeHeader {
     /// The values to which a failed restart returns.
     pub previous_settings: BTreeMap<String, String>,
     /// The current phase.
-    pub phase: UpgradePhase,
+    pub phase: OperationPhase,
     /// One binary per architecture.
     pub binaries: Vec<TargetBinary>,
     /// The wire protocol versions of the machines when the upgrade started.
@@ -138,18 +143,18 @@ pub struct UpgradeHeader {
     pub waiting_for: String,
     /// The reason for the rollback; empty if there is none.
     pub failure: String,
-    /// The user who started the upgrade.
+    /// The user who started the operation.
     pub user: String,
     /// The start time, in Unix seconds.
     pub started: i64,
-    /// The end time, in Unix seconds; 0 while the upgrade runs.
+    /// The end time, in Unix seconds; 0 while the operation runs.
     pub finished: i64,
     /// The fields that a later build wrote.
     #[serde(flatten)]
     pub unknown: UnknownFields,
 }
 
-impl UpgradeHeader {
+impl OperationHeader {
     /// Returns the settings that need a restart, as the machines should have them when this operation ends.
     pub fn final_settings(&self) -> &BTreeMap<String, String> {
         let is_undone = self.operation == Operation::Restart && !self.failure.is_empty();
@@ -157,13 +162,13 @@ impl UpgradeHeader {
     }
 }
 
-/// One machine's part in an upgrade.
+/// One machine's part in an operation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MachineUpgradeRecord {
+pub struct MachineRecord {
     /// The machine's name, which is also the name of the record.
     pub name: String,
-    /// The machine's position in the order of the upgrade.
+    /// The machine's position in the order of the operation.
     pub position: usize,
     /// Whether the machine is a master.
     pub master: bool,
@@ -174,7 +179,7 @@ pub struct MachineUpgradeRecord {
     /// The version that the machine ran before the upgrade.
     pub from_version: String,
     /// The machine's progress.
-    pub state: MachineUpgradeState,
+    pub state: MachineState,
     /// The reason why the machine is skipped or was not rolled back.
     pub detail: String,
     /// Whether the administrator named the machine with `--skip`. Such a master may be down while others reboot.
@@ -208,36 +213,36 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-impl MachineUpgradeRecord {
+impl MachineRecord {
     /// Returns a copy of this record with another state and detail.
-    pub fn with_state(&self, state: MachineUpgradeState, detail: &str) -> Self {
+    pub fn with_state(&self, state: MachineState, detail: &str) -> Self {
         Self { state, detail: bounded(detail), ..self.clone() }
     }
 }
 
-/// The complete record of an upgrade.
+/// The complete record of an operation.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct UpgradeRecord {
+pub struct OperationRecord {
     /// The part that concerns the whole cluster.
-    pub header: UpgradeHeader,
-    /// The machines, in the order of the upgrade.
-    pub machines: Vec<MachineUpgradeRecord>,
+    pub header: OperationHeader,
+    /// The machines, in the order of the operation.
+    pub machines: Vec<MachineRecord>,
 }
 
-impl UpgradeRecord {
-    /// Reads the running or last upgrade, if there is one.
+impl OperationRecord {
+    /// Reads the running or last rolling operation, if there is one.
     pub fn load(state: &State) -> Option<Self> {
         let header = header(state)?;
         let mut machines = Vec::new();
         for (key, record) in state.list(MACHINES, None) {
-            machines.push(MachineUpgradeRecord { name: key.name.clone(), ..records::spec(record).unwrap_or_default() });
+            machines.push(MachineRecord { name: key.name.clone(), ..records::spec(record).unwrap_or_default() });
         }
         machines.sort_by_key(|machine| machine.position);
         Some(Self { header, machines })
     }
 
-    /// Returns the machines that are in a state, in the order of the upgrade.
-    pub fn in_state(&self, state: MachineUpgradeState) -> impl DoubleEndedIterator<Item = &MachineUpgradeRecord> {
+    /// Returns the machines that are in a state, in the order of the operation.
+    pub fn in_state(&self, state: MachineState) -> impl DoubleEndedIterator<Item = &MachineRecord> {
         self.machines.iter().filter(move |machine| machine.state == state)
     }
 
@@ -246,15 +251,15 @@ impl UpgradeRecord {
         if self.header.operation != Operation::Upgrade {
             return self.header.outdated.clone();
         }
-        self.in_state(MachineUpgradeState::Skipped).map(|machine| machine.name.clone()).collect()
+        self.in_state(MachineState::Skipped).map(|machine| machine.name.clone()).collect()
     }
 
     /// Returns the binary to which a machine is upgraded.
-    pub fn binary_for(&self, machine: &MachineUpgradeRecord) -> Option<&TargetBinary> {
+    pub fn binary_for(&self, machine: &MachineRecord) -> Option<&TargetBinary> {
         self.header.binaries.iter().find(|binary| binary.architecture == machine.architecture)
     }
 
-    /// Returns the command that replaces the record of an earlier upgrade in `state` with this one.
+    /// Returns the command that replaces the record of an earlier operation in `state` with this one.
     pub fn start_command(&self, state: &State, now: jiff::Timestamp) -> Command {
         let names: std::collections::BTreeSet<&str> = self.machines.iter().map(|machine| &*machine.name).collect();
         let mut command = update_command(state, &self.header, &self.machines, now);
@@ -268,12 +273,12 @@ fn header_key() -> Key {
     HEADERS.key("", "current")
 }
 
-/// Reads the header of the running or last upgrade. One that cannot be parsed has the phase `Unknown`.
-pub fn header(state: &State) -> Option<UpgradeHeader> {
+/// Reads the header of the running or last rolling operation. One that cannot be parsed has the phase `Unknown`.
+pub fn header(state: &State) -> Option<OperationHeader> {
     state.get(&header_key()).map(|record| records::spec(record).unwrap_or_default())
 }
 
-/// Returns the revision of the last write of the record, or 0 if there has been no upgrade.
+/// Returns the revision of the last write of the record, or 0 if there has been no operation.
 pub fn revision(state: &State) -> Revision {
     state.get(&header_key()).map_or(0, |record| record.revision)
 }
@@ -290,18 +295,18 @@ pub fn unchanged(state: &State) -> Precondition {
 pub fn holds_state_version(state: &State) -> bool {
     header(state).is_some_and(|header| {
         header.operation == Operation::Upgrade
-            && !matches!(header.phase, UpgradePhase::Succeeded | UpgradePhase::Dismissed)
+            && !matches!(header.phase, OperationPhase::Succeeded | OperationPhase::Dismissed)
     })
 }
 
 /// Returns the command that writes the header and some machines, unless the record has changed since `state`.
 pub fn update_command(
     state: &State,
-    header: &UpgradeHeader,
-    machines: &[MachineUpgradeRecord],
+    header: &OperationHeader,
+    machines: &[MachineRecord],
     now: jiff::Timestamp,
 ) -> Command {
-    let header = UpgradeHeader { sequence: header.sequence.wrapping_add(1), ..header.clone() };
+    let header = OperationHeader { sequence: header.sequence.wrapping_add(1), ..header.clone() };
     let mut command = records::command(vec![unchanged(state)], records::put(header_key(), &header, false, now), now);
     command.ops.extend(
         machines
@@ -321,21 +326,21 @@ pub fn bounded(message: &str) -> String {
     message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)].replace(char::is_control, " ")
 }
 
-impl From<&MachineUpgradeRecord> for pb::UpgradeMachine {
-    fn from(machine: &MachineUpgradeRecord) -> Self {
+impl From<&MachineRecord> for pb::UpgradeMachine {
+    fn from(machine: &MachineRecord) -> Self {
         use pb::upgrade_machine::State as Wire;
         let state = match machine.state {
-            MachineUpgradeState::Pending => Wire::Pending,
-            MachineUpgradeState::Staged => Wire::Staged,
-            MachineUpgradeState::Draining => Wire::Draining,
-            MachineUpgradeState::Restarting => Wire::Restarting,
-            MachineUpgradeState::Upgraded => Wire::Upgraded,
-            MachineUpgradeState::UpToDate => Wire::UpToDate,
-            MachineUpgradeState::Skipped => Wire::Skipped,
-            MachineUpgradeState::Restoring => Wire::Restoring,
-            MachineUpgradeState::Restored => Wire::Restored,
-            MachineUpgradeState::RollbackFailed => Wire::RollbackFailed,
-            MachineUpgradeState::Unknown => Wire::Unknown,
+            MachineState::Pending => Wire::Pending,
+            MachineState::Staged => Wire::Staged,
+            MachineState::Preparing => Wire::Draining,
+            MachineState::Restarting => Wire::Restarting,
+            MachineState::Done => Wire::Upgraded,
+            MachineState::UpToDate => Wire::UpToDate,
+            MachineState::Skipped => Wire::Skipped,
+            MachineState::Restoring => Wire::Restoring,
+            MachineState::Restored => Wire::Restored,
+            MachineState::RollbackFailed => Wire::RollbackFailed,
+            MachineState::Unknown => Wire::Unknown,
         };
         Self {
             name: machine.name.clone(),

@@ -1,4 +1,4 @@
-//! The cluster as an upgrade sees it: the machines, their health and their agents. Tests replace it with a fake.
+//! The cluster as an operation sees it: the machines, their health and their agents. Tests replace it with a fake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::machines::Machines;
 use crate::peers::members::Members;
 use crate::status::Reporter;
-use crate::storage::rolling::{self as record, UpgradeRecord};
+use crate::storage::rolling::{self as record, OperationRecord};
 
 /// The label of the simulated nodes of `hactl-bench nodes`, which are not machines.
 const HOLLOW_LABEL: &str = "hactl.io/hollow";
@@ -93,7 +93,7 @@ impl ClusterView {
     }
 
     /// Asks the named machines for their descriptions, and adds the responses.
-    pub async fn describe(&mut self, cluster: &dyn UpgradeTarget, mut names: Vec<String>, timeout: Duration) {
+    pub async fn describe(&mut self, cluster: &dyn RollingTarget, mut names: Vec<String>, timeout: Duration) {
         names.retain(|name| self.machines.contains_key(name));
         for (name, description) in describe_all(cluster, names, timeout).await {
             if let Some(machine) = self.machines.get_mut(&name) {
@@ -104,7 +104,7 @@ impl ClusterView {
 }
 
 async fn describe_all(
-    cluster: &dyn UpgradeTarget,
+    cluster: &dyn RollingTarget,
     names: Vec<String>,
     timeout: Duration,
 ) -> Vec<(String, DescriptionResult)> {
@@ -119,7 +119,7 @@ async fn describe_one(agent: Arc<dyn MachineAgent>, name: String, timeout: Durat
 
 /// The cluster that is upgraded, as one master reaches it.
 #[async_trait::async_trait]
-pub trait UpgradeTarget: Send + Sync {
+pub trait RollingTarget: Send + Sync {
     /// Returns all machines and the health of their roles, without descriptions.
     async fn survey(&self) -> ClusterView;
 
@@ -145,7 +145,7 @@ impl LiveCluster {
     /// for a machine that does not say. The state version must not pass them, because nodes are upgraded before it is
     /// raised.
     pub async fn query_skipped_machines(&self) -> Vec<Option<u32>> {
-        let Some(upgrade) = UpgradeRecord::load(&self.replica.local_state()) else { return Vec::new() };
+        let Some(upgrade) = OperationRecord::load(&self.replica.local_state()) else { return Vec::new() };
         let present: BTreeSet<String> = self.machines.list().into_iter().map(|machine| machine.name).collect();
         skipped_state_versions(self, &upgrade, &present).await
     }
@@ -164,7 +164,7 @@ impl LiveCluster {
 }
 
 #[async_trait::async_trait]
-impl UpgradeTarget for LiveCluster {
+impl RollingTarget for LiveCluster {
     async fn survey(&self) -> ClusterView {
         let before = self.replica.local_state();
         // An idle cluster has few revisions, so a master must also have applied the upgrade's last write.
@@ -240,8 +240,8 @@ fn node_problem(state: &State, name: &str, sessions: &BTreeSet<&str>) -> Option<
 
 /// Returns the state versions of the skipped machines that are among `present`.
 pub async fn skipped_state_versions(
-    cluster: &dyn UpgradeTarget,
-    upgrade: &UpgradeRecord,
+    cluster: &dyn RollingTarget,
+    upgrade: &OperationRecord,
     present: &BTreeSet<String>,
 ) -> Vec<Option<u32>> {
     let mut names = upgrade.outdated();

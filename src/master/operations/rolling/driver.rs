@@ -1,4 +1,4 @@
-//! The leader's task that carries out the steps of an upgrade, which `decide` chooses.
+//! The leader's task that carries out the steps of a rolling operation, which `decide` chooses.
 //!
 //! The task keeps only timers and the last error in memory. A new leader starts them afresh, so it never gives up on
 //! a machine early, and no clocks are compared. The machine's watchdog bounds the time regardless of who leads.
@@ -20,19 +20,19 @@ use serde_json::json;
 use state::{Command, State};
 use tokio::time::Instant;
 
-use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, UpgradeTarget};
-use super::decide::{self, RecordUpdate, UpgradeDecision, UpgradeStep};
+use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, RollingTarget};
+use super::decide::{self, Decision, RecordUpdate, Step};
 use super::reboot::PodWork;
 use super::restart;
 use crate::error::Error;
 use crate::leader::{LeaderContext, offload};
 use crate::status::rolling as report;
 use crate::storage::rolling::{
-    self as record, MachineUpgradeRecord, MachineUpgradeState, Operation, TargetBinary, UpgradeHeader, UpgradePhase,
-    UpgradeRecord,
+    self as record, MachineRecord, MachineState, Operation, OperationHeader, OperationPhase, OperationRecord,
+    TargetBinary,
 };
 
-/// The source of the upgrade's Events.
+/// The source of the operation's Events.
 const COMPONENT: &str = "cluster-upgrade";
 /// Interval at which the cluster is observed while the leader waits for a machine.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -51,8 +51,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
 const MAX_SWEPT_MACHINES: usize = 64;
 
 /// The state of the leader's task in one term.
-pub struct UpgradeDriver {
-    cluster: Arc<dyn UpgradeTarget>,
+pub struct RollingDriver {
+    cluster: Arc<dyn RollingTarget>,
     leader: LeaderContext,
     term: Term,
     /// The time at which the first step without progress ended.
@@ -65,9 +65,9 @@ pub struct UpgradeDriver {
     sweeps: usize,
 }
 
-impl UpgradeDriver {
+impl RollingDriver {
     /// Creates the task of the leader of `term`.
-    pub fn new(cluster: Arc<dyn UpgradeTarget>, leader: LeaderContext, term: Term) -> Self {
+    pub fn new(cluster: Arc<dyn RollingTarget>, leader: LeaderContext, term: Term) -> Self {
         Self {
             cluster,
             leader,
@@ -80,35 +80,35 @@ impl UpgradeDriver {
         }
     }
 
-    /// Carries out every upgrade that is or will be recorded. Drop the future to stop it.
+    /// Carries out every operation that is or will be recorded. Drop the future to stop it.
     pub async fn run(mut self) {
         let replica = self.leader.replica.clone();
         let mut loaded_revision = 0;
-        let mut loaded = None::<UpgradeRecord>;
+        let mut loaded = None::<OperationRecord>;
         loop {
             let state = replica.local_state();
             if record::revision(&state) != loaded_revision {
                 self.written_at = Instant::now();
-                let previous = loaded.take().map(|upgrade| (upgrade.header.id, upgrade.header.phase));
-                (loaded_revision, loaded) = (record::revision(&state), UpgradeRecord::load(&state));
-                if previous != loaded.as_ref().map(|upgrade| (upgrade.header.id.clone(), upgrade.header.phase)) {
+                let previous = loaded.take().map(|operation| (operation.header.id, operation.header.phase));
+                (loaded_revision, loaded) = (record::revision(&state), OperationRecord::load(&state));
+                if previous != loaded.as_ref().map(|operation| (operation.header.id.clone(), operation.header.phase)) {
                     (self.stalled_since, self.last_error) = (None, None);
                 }
             }
             let revision = state.revision();
-            let Some(upgrade) = loaded.as_ref().filter(|upgrade| decide::needs_leader(upgrade)) else {
+            let Some(operation) = loaded.as_ref().filter(|operation| decide::needs_leader(operation)) else {
                 drop(state);
                 if tokio::time::timeout(SETTINGS_INTERVAL, record::changed(&replica, revision)).await.is_err() {
                     self.start_restart().await;
                 }
                 continue;
             };
-            if let Err(error) = self.undo_settings(&state, &upgrade.header).await {
+            if let Err(error) = self.undo_settings(&state, &operation.header).await {
                 tracing::warn!(%error, "failed to restore the previous settings; will retry");
                 tokio::time::sleep(RESUME_INTERVAL).await;
                 continue;
             }
-            match self.reconcile(&state, upgrade).await {
+            match self.reconcile(&state, operation).await {
                 Some(delay) => tokio::time::sleep(delay).await,
                 None => tokio::select! {
                     () = record::changed(&replica, revision) => {}
@@ -130,7 +130,7 @@ impl UpgradeDriver {
         let has_changed = settings != *last.final_settings();
         // A sweep must neither repeat a failure nor replace its report.
         let may_sweep = self.swept_at.elapsed() >= SWEEP_INTERVAL
-            && !matches!(last.phase, UpgradePhase::RolledBack | UpgradePhase::Failed)
+            && !matches!(last.phase, OperationPhase::RolledBack | OperationPhase::Failed)
             && (!settings.is_empty() || !last.previous_settings.is_empty() || last.operation == Operation::Restart);
         if !has_changed && !may_sweep {
             return;
@@ -153,26 +153,26 @@ impl UpgradeDriver {
         let now = (self.leader.now)();
         if machines.is_empty() && last.operation == Operation::Reboot {
             // The reboot has applied the values, and its report stays. A sweep finds the machines that it missed.
-            let header = UpgradeHeader { settings, previous_settings: last.settings.clone(), ..last };
+            let header = OperationHeader { settings, previous_settings: last.settings.clone(), ..last };
             self.propose(record::update_command(&state, &header, &[], now)).await;
             return;
         }
-        let header = UpgradeHeader {
+        let header = OperationHeader {
             id: uuid::Uuid::new_v4().to_string(),
             epoch: view.epoch,
             operation: Operation::Restart,
-            phase: UpgradePhase::Reconfiguring,
-            outdated: UpgradeRecord::load(&state).unwrap_or_default().outdated(),
+            phase: OperationPhase::Reconfiguring,
+            outdated: OperationRecord::load(&state).unwrap_or_default().outdated(),
             settings,
             previous_settings: last.final_settings().clone(),
             started: now.as_second(),
-            ..UpgradeHeader::default()
+            ..OperationHeader::default()
         };
-        self.propose(UpgradeRecord { header, machines }.start_command(&state, now)).await;
+        self.propose(OperationRecord { header, machines }.start_command(&state, now)).await;
     }
 
     /// Writes the previous values into the ConfigMap if a restart has failed, unless somebody has changed them again.
-    async fn undo_settings(&self, state: &State, header: &UpgradeHeader) -> Result<(), Error> {
+    async fn undo_settings(&self, state: &State, header: &OperationHeader) -> Result<(), Error> {
         if *header.final_settings() == header.settings
             || crate::settings::read(state).is_none_or(|stored| stored.restart_texts() != header.settings)
         {
@@ -188,25 +188,25 @@ impl UpgradeDriver {
     }
 
     /// Carries out one step, and returns the delay until the next, or `None` if there is nothing to do now.
-    async fn reconcile(&mut self, state: &State, upgrade: &UpgradeRecord) -> Option<Duration> {
+    async fn reconcile(&mut self, state: &State, operation: &OperationRecord) -> Option<Duration> {
         let mut view = self.cluster.survey().await;
-        let names = decide::machines_to_describe(upgrade, &view.leader);
+        let names = decide::machines_to_describe(operation, &view.leader);
         view.describe(&*self.cluster, names, CALL_TIMEOUT).await;
         if record::revision(&self.leader.replica.local_state()) != record::revision(state) {
-            // The upgrade was cancelled meanwhile.
+            // The operation was cancelled meanwhile.
             return Some(Duration::ZERO);
         }
         let waited = self.stalled_since.map_or(Duration::ZERO, |since| since.elapsed());
-        let decision = UpgradeDecision { upgrade, view: &view, waited, last_error: self.last_error.as_ref() };
-        let fence = pb::UpgradeFence { upgrade_id: upgrade.header.id.clone(), epoch: view.epoch, term: self.term };
+        let decision = Decision { record: operation, view: &view, waited, last_error: self.last_error.as_ref() };
+        let fence = pb::UpgradeFence { upgrade_id: operation.header.id.clone(), epoch: view.epoch, term: self.term };
         let step = match decision.next_step() {
-            UpgradeStep::Stage(machines) => tokio::select! {
-                results = self.stage(upgrade, &view, machines) => decision.after_staging(&results),
+            Step::Stage(machines) => tokio::select! {
+                results = self.stage(operation, &view, machines) => decision.after_staging(&results),
                 () = record::changed(&self.leader.replica, state.revision()) => return Some(Duration::ZERO),
             },
-            UpgradeStep::Discard(machines) => decision.after_cleanup(&self.discard(&fence, machines).await),
-            UpgradeStep::Pods(work) => {
-                let progress = self.work_on_pods(work.clone(), upgrade.header.started).await;
+            Step::Discard(machines) => decision.after_cleanup(&self.discard(&fence, machines).await),
+            Step::Pods(work) => {
+                let progress = self.work_on_pods(work.clone(), operation.header.started).await;
                 if progress.is_within_grace {
                     self.stalled_since = None;
                 }
@@ -215,50 +215,50 @@ impl UpgradeDriver {
             step => step,
         };
         let result = match step {
-            UpgradeStep::Idle | UpgradeStep::Stage(_) | UpgradeStep::Discard(_) | UpgradeStep::Pods(_) => return None,
-            UpgradeStep::Write(update) => {
-                self.record_progress(state, upgrade, *update).await;
+            Step::Idle | Step::Stage(_) | Step::Discard(_) | Step::Pods(_) => return None,
+            Step::Write(update) => {
+                self.record_progress(state, operation, *update).await;
                 // The other masters must apply this write before they count as caught up.
                 return Some(POLL_INTERVAL);
             }
-            UpgradeStep::Wait(condition) => {
-                let header = UpgradeHeader { waiting_for: record::bounded(&condition), ..upgrade.header.clone() };
-                if header != upgrade.header && self.written_at.elapsed() >= CONDITION_INTERVAL {
+            Step::Wait(condition) => {
+                let header = OperationHeader { waiting_for: record::bounded(&condition), ..upgrade.header.clone() };
+                if header != operation.header && self.written_at.elapsed() >= CONDITION_INTERVAL {
                     self.write(state, &header, &[]).await;
                 }
                 Ok(())
             }
-            UpgradeStep::Activate { machine, sha256 } => {
+            Step::Activate { machine, sha256 } => {
                 tracing::info!(machine, sha256, "upgrade: restarting a machine with the new binary");
                 self.cluster.agent(&machine).activate(fence, sha256).await.map(drop)
             }
-            UpgradeStep::Reboot { machine, boot } => {
+            Step::Reboot { machine, boot } => {
                 tracing::debug!(machine, "requesting the reboot of a machine");
                 self.cluster.agent(&machine).reboot(boot).await
             }
-            UpgradeStep::ApplySettings { machine, request, then } => {
+            Step::ApplySettings { machine, request, then } => {
                 let result = self.cluster.agent(&machine).apply_settings(request).await;
                 if result.is_ok()
-                    && let Some(UpgradeStep::Write(update)) = then.map(|step| *step)
+                    && let Some(Step::Write(update)) = then.map(|step| *step)
                 {
-                    self.record_progress(state, upgrade, *update).await;
+                    self.record_progress(state, operation, *update).await;
                     return Some(POLL_INTERVAL);
                 }
                 result
             }
-            UpgradeStep::Confirm(machine) => self.cluster.agent(&machine).confirm(fence).await.map(drop),
-            UpgradeStep::RollBack(machine) => {
+            Step::Confirm(machine) => self.cluster.agent(&machine).confirm(fence).await.map(drop),
+            Step::RollBack(machine) => {
                 tracing::info!(machine, "upgrade: restoring the previous binary");
                 let result = self.cluster.agent(&machine).roll_back(fence).await;
-                if let Some(UpgradeStep::Write(update)) =
+                if let Some(Step::Write(update)) =
                     result.as_ref().ok().and_then(|attempt| decision.after_rollback(&machine, attempt))
                 {
-                    self.record_progress(state, upgrade, *update).await;
+                    self.record_progress(state, operation, *update).await;
                     return Some(POLL_INTERVAL);
                 }
                 result.map(drop)
             }
-            UpgradeStep::TransferLeadership(to) => {
+            Step::TransferLeadership(to) => {
                 tracing::info!(to, "upgrade: transferring leadership before this master restarts");
                 self.cluster.transfer_leadership(to).await
             }
@@ -290,7 +290,7 @@ impl UpgradeDriver {
     }
 
     /// Writes the record, and returns whether the write was applied. If not, the next step decides again.
-    async fn write(&self, state: &State, header: &UpgradeHeader, machines: &[MachineUpgradeRecord]) -> bool {
+    async fn write(&self, state: &State, header: &OperationHeader, machines: &[MachineRecord]) -> bool {
         self.propose(record::update_command(state, header, machines, (self.leader.now)())).await
     }
 
@@ -303,7 +303,7 @@ impl UpgradeDriver {
         false
     }
 
-    async fn record_progress(&mut self, state: &State, before: &UpgradeRecord, mut update: RecordUpdate) {
+    async fn record_progress(&mut self, state: &State, before: &OperationRecord, mut update: RecordUpdate) {
         update.header.finished = if update.header.phase.is_running() { 0 } else { (self.leader.now)().as_second() };
         if self.write(state, &update.header, &update.machines).await {
             (self.stalled_since, self.last_error) = (None, None);
@@ -312,25 +312,25 @@ impl UpgradeDriver {
     }
 
     /// Logs a change of the record and records its Events: on the Node for a machine, otherwise on `kube-system`.
-    async fn record_events(&self, before: &UpgradeRecord, update: RecordUpdate) {
-        let after = UpgradeRecord { header: update.header, machines: before.machines.clone() };
+    async fn record_events(&self, before: &OperationRecord, update: RecordUpdate) {
+        let after = OperationRecord { header: update.header, machines: before.machines.clone() };
         let target = report::target(&after.header);
         let is_upgrade = after.header.operation == Operation::Upgrade;
         let cluster_event = match after.header.phase {
             phase if phase == before.header.phase => None,
             phase if !is_upgrade && phase.is_running() => None,
-            UpgradePhase::Succeeded if !is_upgrade => {
+            OperationPhase::Succeeded if !is_upgrade => {
                 Some((EventType::Normal, "RestartSucceeded", report::summary(&after)))
             }
             _ if !is_upgrade => Some((EventType::Warning, "RestartFailed", report::summary(&after))),
-            UpgradePhase::Upgrading => Some((
+            OperationPhase::Upgrading => Some((
                 EventType::Normal,
                 "UpgradeStarted",
                 format!("{} started an upgrade to {target}", after.header.user),
             )),
-            UpgradePhase::Succeeded => Some((EventType::Normal, "UpgradeSucceeded", report::summary(&after))),
-            UpgradePhase::RolledBack => Some((EventType::Warning, "UpgradeRolledBack", report::summary(&after))),
-            UpgradePhase::Failed => Some((EventType::Warning, "UpgradeFailed", report::summary(&after))),
+            OperationPhase::Succeeded => Some((EventType::Normal, "UpgradeSucceeded", report::summary(&after))),
+            OperationPhase::RolledBack => Some((EventType::Warning, "UpgradeRolledBack", report::summary(&after))),
+            OperationPhase::Failed => Some((EventType::Warning, "UpgradeFailed", report::summary(&after))),
             _ => None,
         };
         let mut events = Vec::from_iter(cluster_event.map(|event| (None, event)));
@@ -338,19 +338,15 @@ impl UpgradeDriver {
             let name = &machine.name;
             let event = match machine.state {
                 state if before.in_state(state).any(|earlier| earlier.name == *name) => continue,
-                MachineUpgradeState::Upgraded if !is_upgrade => {
-                    (EventType::Normal, "MachineRestarted", format!("{name} is back"))
-                }
+                MachineState::Done if !is_upgrade => (EventType::Normal, "MachineRestarted", format!("{name} is back")),
                 _ if !is_upgrade => continue,
-                MachineUpgradeState::Upgraded => {
-                    (EventType::Normal, "MachineUpgraded", format!("{name} runs {target}"))
-                }
-                MachineUpgradeState::Restored => (
+                MachineState::Done => (EventType::Normal, "MachineUpgraded", format!("{name} runs {target}")),
+                MachineState::Restored => (
                     EventType::Warning,
                     "MachineRolledBack",
                     format!("{name} runs hactl {} again", machine.from_version),
                 ),
-                MachineUpgradeState::RollbackFailed => (
+                MachineState::RollbackFailed => (
                     EventType::Warning,
                     "MachineRollbackFailed",
                     format!("{name} was not rolled back: {}", machine.detail),
@@ -379,12 +375,12 @@ impl UpgradeDriver {
     /// Sends each machine its binary from this master's copy.
     async fn stage(
         &self,
-        upgrade: &UpgradeRecord,
+        operation: &OperationRecord,
         view: &ClusterView,
-        machines: Vec<MachineUpgradeRecord>,
-    ) -> Vec<(MachineUpgradeRecord, Result<pb::StagedBinary, MachineError>)> {
+        machines: Vec<MachineRecord>,
+    ) -> Vec<(MachineRecord, Result<pb::StagedBinary, MachineError>)> {
         let mut sources = BTreeMap::new();
-        for binary in &upgrade.header.binaries {
+        for binary in &operation.header.binaries {
             if machines.iter().any(|machine| machine.architecture == binary.architecture) {
                 sources.insert(binary.architecture.clone(), self.fetch(view, binary).await.map(|()| binary));
             }
@@ -430,8 +426,8 @@ impl UpgradeDriver {
     async fn discard(
         &self,
         fence: &pb::UpgradeFence,
-        machines: Vec<MachineUpgradeRecord>,
-    ) -> Vec<(MachineUpgradeRecord, Result<(), MachineError>)> {
+        machines: Vec<MachineRecord>,
+    ) -> Vec<(MachineRecord, Result<(), MachineError>)> {
         let calls = machines.into_iter().map(|machine| async move {
             let agent = self.cluster.agent(&machine.name);
             let result = tokio::time::timeout(CALL_TIMEOUT, agent.discard(fence.clone())).await;

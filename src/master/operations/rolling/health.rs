@@ -7,7 +7,7 @@ use rpc::pb;
 use rpc::pb::pod_test::Phase;
 
 use super::cluster::{MachineView, NO_SESSION, RESTART_PENDING};
-use crate::storage::rolling::{MachineUpgradeRecord, MachineUpgradeState, bounded};
+use crate::storage::rolling::{MachineRecord, MachineState, bounded};
 
 impl MachineView {
     fn pod_test(&self) -> Option<&pb::PodTest> {
@@ -38,9 +38,9 @@ impl MachineView {
     }
 
     /// Returns the machine's record with the problems that the machine has now.
-    pub fn with_problems(&self, machine: MachineUpgradeRecord) -> MachineUpgradeRecord {
+    pub fn with_problems(&self, machine: MachineRecord) -> MachineRecord {
         let node_problem = self.node_problem.map(str::to_owned).or_else(|| self.pod_problem());
-        MachineUpgradeRecord {
+        MachineRecord {
             master_problem: self.master_problem.unwrap_or_default().to_owned(),
             node_problem: bounded(&node_problem.unwrap_or_default()),
             ..machine
@@ -48,7 +48,7 @@ impl MachineView {
     }
 
     /// Describes in which way the machine is worse than its record says that it was before its restart.
-    pub fn regression(&self, before: &MachineUpgradeRecord) -> Option<String> {
+    pub fn regression(&self, before: &MachineRecord) -> Option<String> {
         if self.described().is_none() {
             return self.problem();
         }
@@ -66,7 +66,7 @@ impl MachineView {
 
         let problem = self.pod_problem().or(self.node_problem.map(str::to_owned));
         // With fenced pods, the Node records the restart until the new binary is confirmed.
-        let is_restarting = self.restart_pending && before.state != MachineUpgradeState::Restarting;
+        let is_restarting = self.restart_pending && before.state != MachineState::Restarting;
         if problem.is_none() && is_restarting { Some(RESTART_PENDING.to_owned()) } else { problem }
     }
 }

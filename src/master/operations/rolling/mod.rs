@@ -24,6 +24,6 @@ mod service;
 mod tests;
 pub(crate) mod versions;
 
-pub use cluster::{ClusterView, LiveCluster, MachineView, UpgradeTarget};
-pub use driver::UpgradeDriver;
-pub use service::{UpgradeOperations, UpgradeService};
+pub use cluster::{ClusterView, LiveCluster, MachineView, RollingTarget};
+pub use driver::RollingDriver;
+pub use service::{RollingOperations, UpgradeService};

@@ -1,4 +1,4 @@
-//! Plans an upgrade: decides which machines are restarted in which order, and checks the preconditions. Pure.
+//! Plans an upgrade or a reboot: which machines are restarted in which order, and the preconditions. Pure.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use rpc::pb;
 use rpc::pb::upgrade_attempt::Phase as AttemptPhase;
 
 use super::cluster::{ClusterView, MachineView};
-use crate::storage::rolling::{MachineUpgradeRecord, MachineUpgradeState, WireRequirement, bounded, label};
+use crate::storage::rolling::{MachineRecord, MachineState, WireRequirement, bounded, label};
 
 /// Maximum number of errors, and of warnings, in a plan. The plan lists every machine nevertheless.
 const MAX_MESSAGES: usize = 20;
@@ -15,9 +15,9 @@ const NO_REBOOT: &str = "hactl does not run from its systemd unit there, or has 
 
 /// The machines of an upgrade, and the reasons against it.
 #[derive(Debug, Default)]
-pub struct UpgradePlan {
+pub struct OperationPlan {
     /// All machines, in the order of the upgrade.
-    pub machines: Vec<MachineUpgradeRecord>,
+    pub machines: Vec<MachineRecord>,
     /// The wire protocol versions of the machines.
     pub wire: WireRequirement,
     /// The reasons why the upgrade cannot start, each with its remedy.
@@ -29,8 +29,8 @@ pub struct UpgradePlan {
 }
 
 /// Plans an upgrade of a cluster whose machines have been asked for their descriptions.
-pub fn plan(request: &pb::UpgradeRequest, view: &ClusterView) -> UpgradePlan {
-    let mut plan = UpgradePlan { wire: wire_requirement(view), ..UpgradePlan::default() };
+pub fn plan(request: &pb::UpgradeRequest, view: &ClusterView) -> OperationPlan {
+    let mut plan = OperationPlan { wire: wire_requirement(view), ..OperationPlan::default() };
     if !request.reboot {
         plan.check_binaries(&request.binaries, view.state_version);
     } else if !request.binaries.is_empty() {
@@ -55,7 +55,7 @@ pub fn plan(request: &pb::UpgradeRequest, view: &ClusterView) -> UpgradePlan {
         plan.add_machine(name, machine, skip.contains(name.as_str()), request);
     }
     plan.check_quorum(view, request.reboot);
-    if plan.errors.is_empty() && plan.machines.iter().all(|machine| machine.state == MachineUpgradeState::Skipped) {
+    if plan.errors.is_empty() && plan.machines.iter().all(|machine| machine.state == MachineState::Skipped) {
         let reason = plan.machines.first().map(|first| format!(" ({}: {})", first.name, first.detail));
         plan.errors.push(format!("no machine can be {}{}", participle(request), reason.unwrap_or_default()));
     }
@@ -72,7 +72,7 @@ pub fn truncate(messages: &mut Vec<String>) {
     }
 }
 
-impl UpgradePlan {
+impl OperationPlan {
     fn check_binaries(&mut self, binaries: &[pb::UpgradeBinary], state_version: u32) {
         if binaries.is_empty() {
             self.errors.push("no binary was given; name one with --to".to_owned());
@@ -104,23 +104,23 @@ impl UpgradePlan {
         let build = machine.described().and_then(|description| description.build.as_ref());
         let architecture = build.map(|build| label(&build.architecture)).unwrap_or_default();
         let binary = request.binaries.iter().find(|binary| binary.architecture == architecture);
-        let mut record = MachineUpgradeRecord {
+        let mut record = MachineRecord {
             name: name.to_owned(),
             position: self.machines.len(),
             master: machine.member_id.is_some(),
             node: machine.node,
             from_version: build.map(|build| label(&build.version)).unwrap_or_default(),
             architecture,
-            state: MachineUpgradeState::Pending,
+            state: MachineState::Pending,
             skip_requested: skip,
-            ..MachineUpgradeRecord::default()
+            ..MachineRecord::default()
         };
         let is_current =
             |binary: &pb::UpgradeBinary| machine.described().is_some_and(|own| own.sha256 == binary.sha256);
         if !skip && binary.is_some_and(is_current) && !is_busy(machine) {
-            record.state = MachineUpgradeState::UpToDate;
+            record.state = MachineState::UpToDate;
         } else if let Some(reason) = skip_reason(machine, binary, skip, request.reboot) {
-            record = record.with_state(MachineUpgradeState::Skipped, &reason);
+            record = record.with_state(MachineState::Skipped, &reason);
             self.warnings.push(format!("{name} is not {}: {}", participle(request), record.detail));
         } else if let Some(obstacle) = obstacle(machine, &record.architecture, binary, request.reboot) {
             record.detail = bounded(&obstacle);
@@ -133,7 +133,7 @@ impl UpgradePlan {
 
     /// Checks that every voter to be upgraded can restart without the loss of the quorum.
     fn check_quorum(&mut self, view: &ClusterView, reboot: bool) {
-        let pending = self.machines.iter().filter(|record| record.state == MachineUpgradeState::Pending);
+        let pending = self.machines.iter().filter(|record| record.state == MachineState::Pending);
         let pending = pending.filter_map(|record| view.machines.get(&record.name));
         let restarted = Vec::from_iter(pending.filter(|machine| machine.voter));
         if restarted.is_empty() {
@@ -159,7 +159,7 @@ impl UpgradePlan {
             return;
         }
         // The leader waits for these, although it does not reboot them.
-        for record in self.machines.iter().filter(|record| record.state != MachineUpgradeState::Pending) {
+        for record in self.machines.iter().filter(|record| record.state != MachineState::Pending) {
             let machine = view.machines.get(&record.name).filter(|machine| machine.voter && !record.skip_requested);
             if let Some(problem) = machine.and_then(|machine| machine.master_problem) {
                 let name = &record.name;

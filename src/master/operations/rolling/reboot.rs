@@ -3,7 +3,7 @@
 //! ```text
 //!   the cluster    Rebooting ─▶ Rebalancing ─▶ Succeeded
 //!                      └──────▶ RollingBack, which only uncordons ─▶ Failed
-//!   each machine   Pending ─▶ Draining ─▶ Restarting ─▶ Upgraded ─▶ uncordoned, and serving again
+//!   each machine   Pending ─▶ Preparing ─▶ Restarting ─▶ Done ─▶ uncordoned, and serving again
 //! ```
 //! While a machine is `Restarting`, the leader repeats its call. Its pods stay stopped only as long as that lasts.
 //!
@@ -16,11 +16,11 @@ use control::scheduler::drain::{self, Progress};
 use control::scheduler::rebalance::{self, Outcome};
 use state::State;
 
-use super::decide::{UpgradeDecision, UpgradeStep, watched};
-use super::plan::{self, UpgradePlan};
+use super::decide::{Decision, Step, watched};
+use super::plan::{self, OperationPlan};
 use crate::status::rolling as report;
-use crate::storage::rolling::MachineUpgradeState::{Draining, Pending, Restarting, Upgraded};
-use crate::storage::rolling::{MachineUpgradeRecord, UpgradePhase, UpgradeRecord, bounded};
+use crate::storage::rolling::MachineState::{Done, Pending, Preparing, Restarting};
+use crate::storage::rolling::{MachineRecord, OperationPhase, OperationRecord, bounded};
 
 /// Time for each of a drain, a reboot, the return of the pods and the rebalancing, besides the pods' grace periods. It
 /// exceeds the time that one pod gets to move.
@@ -32,11 +32,11 @@ const SETTLING_TIME: Duration = Duration::from_secs(15);
 #[derive(Clone, Debug, PartialEq)]
 pub enum PodWork {
     /// Cordon and drain this machine.
-    Drain(Box<MachineUpgradeRecord>),
+    Drain(Box<MachineRecord>),
     /// Uncordon this machine after its reboot, and wait until it serves again.
-    Resume(Box<MachineUpgradeRecord>),
+    Resume(Box<MachineRecord>),
     /// Remove the drain's cordon from this machine, because the reboot has stopped.
-    Uncordon(Box<MachineUpgradeRecord>),
+    Uncordon(Box<MachineRecord>),
     /// Spread the replicas of all workloads.
     Rebalance,
 }
@@ -67,12 +67,12 @@ fn rebalance_step(state: &State, cx: &mut ReconcileContext) -> Progress {
 }
 
 /// Returns the time within which a machine must stop its pods and be back.
-fn timeout(machine: &MachineUpgradeRecord) -> Duration {
+fn timeout(machine: &MachineRecord) -> Duration {
     STEP_TIMEOUT.saturating_add(Duration::from_secs(machine.stop_seconds))
 }
 
 /// Adds to the plan of a reboot what happens to the pods of each machine. `now_ms` is in Unix milliseconds.
-pub fn add_forecasts(plan: &mut UpgradePlan, state: &State, now_ms: i64) {
+pub fn add_forecasts(plan: &mut OperationPlan, state: &State, now_ms: i64) {
     let drained = Vec::from_iter(plan.machines.iter_mut().filter(|one| one.state == Pending && one.detail.is_empty()));
     let names = Vec::from_iter(drained.iter().map(|machine| machine.name.clone()));
     for (machine, forecast) in drained.into_iter().zip(drain::forecast(state, &names, now_ms)) {
@@ -94,44 +94,44 @@ pub fn add_forecasts(plan: &mut UpgradePlan, state: &State, now_ms: i64) {
 }
 
 /// Returns the machine whose turn it is. The leader is last, wherever the plan had it.
-pub fn next_machine<'a>(reboot: &'a UpgradeRecord, leader: &str) -> Option<&'a MachineUpgradeRecord> {
+pub fn next_machine<'a>(reboot: &'a OperationRecord, leader: &str) -> Option<&'a MachineRecord> {
     let next = || reboot.in_state(Pending).min_by_key(|machine| machine.name == leader);
-    reboot.in_state(Restarting).chain(reboot.in_state(Draining)).next().or_else(next)
+    reboot.in_state(Restarting).chain(reboot.in_state(Preparing)).next().or_else(next)
 }
 
-impl UpgradeDecision<'_> {
+impl Decision<'_> {
     /// Returns the next step of a running reboot.
-    pub(super) fn next_reboot_step(self) -> UpgradeStep {
-        let header = &self.upgrade.header;
+    pub(super) fn next_reboot_step(self) -> Step {
+        let header = &self.record.header;
         let has_failed = !header.failure.is_empty();
         if header.epoch != self.view.epoch && !has_failed {
             return self.fail("the cluster was restored or recovered to a state in which this reboot had not ended");
         }
 
-        let is_over = |machine: &MachineUpgradeRecord| {
-            machine.state == Upgraded || (has_failed && matches!(machine.state, Draining | Restarting))
+        let is_over = |machine: &MachineRecord| {
+            machine.state == Done || (has_failed && matches!(machine.state, Preparing | Restarting))
         };
-        if let Some(machine) = self.upgrade.machines.iter().find(|machine| !machine.cleaned && is_over(machine)) {
+        if let Some(machine) = self.record.machines.iter().find(|machine| !machine.cleaned && is_over(machine)) {
             let work = if has_failed { PodWork::Uncordon } else { PodWork::Resume };
-            return UpgradeStep::Pods(work(Box::new(machine.clone())));
+            return Step::Pods(work(Box::new(machine.clone())));
         }
         if has_failed {
-            return self.write(UpgradePhase::Failed, None, Vec::new());
+            return self.write(OperationPhase::Failed, None, Vec::new());
         }
-        if header.phase == UpgradePhase::Rebalancing {
-            return UpgradeStep::Pods(PodWork::Rebalance);
+        if header.phase == OperationPhase::Rebalancing {
+            return Step::Pods(PodWork::Rebalance);
         }
 
         // A cloud deletes the Node of a machine that does not boot.
-        if let Some(lost) = self.upgrade.in_state(Restarting).find(|machine| self.observed(machine).is_none()) {
+        if let Some(lost) = self.record.in_state(Restarting).find(|machine| self.observed(machine).is_none()) {
             return self.fail(&format!("{} left the cluster during its reboot", lost.name));
         }
         self.drop_departed_machines().unwrap_or_else(|| self.reboot_next())
     }
 
-    fn reboot_next(self) -> UpgradeStep {
-        let Some(machine) = next_machine(self.upgrade, &self.view.leader) else {
-            return self.write(UpgradePhase::Rebalancing, None, Vec::new());
+    fn reboot_next(self) -> Step {
+        let Some(machine) = next_machine(self.record, &self.view.leader) else {
+            return self.write(OperationPhase::Rebalancing, None, Vec::new());
         };
         if machine.state == Restarting && self.description(machine).is_none_or(|own| own.boot != machine.boot) {
             return self.check_rebooted(machine);
@@ -141,20 +141,20 @@ impl UpgradeDecision<'_> {
         }
 
         // These checks run again before each call. The drain does not, because it would count the stopping pods.
-        let obstacle = watched(self.upgrade)
+        let obstacle = watched(self.record)
             .chain([machine])
             .find_map(|one| self.problem(one))
             .or_else(|| self.unhealthy_voter(machine))
             .or_else(|| self.quorum_risk(machine));
         match obstacle {
             Some(obstacle) => self.wait_or_fail(timeout(machine), obstacle),
-            None if machine.state == Pending => self.update(machine.with_state(Draining, "")),
+            None if machine.state == Pending => self.update(machine.with_state(Preparing, "")),
             None if machine.state == Restarting => self.reboot_drained(machine),
-            None => UpgradeStep::Pods(PodWork::Drain(Box::new(machine.clone()))),
+            None => Step::Pods(PodWork::Drain(Box::new(machine.clone()))),
         }
     }
 
-    fn check_rebooted(self, machine: &MachineUpgradeRecord) -> UpgradeStep {
+    fn check_rebooted(self, machine: &MachineRecord) -> Step {
         let name = &machine.name;
         let problem = match self.description(machine) {
             None => Some(format!("{name} is not back yet after its reboot")),
@@ -166,42 +166,40 @@ impl UpgradeDecision<'_> {
         };
         match problem {
             Some(problem) => self.wait_or_fail(timeout(machine), problem),
-            None => self.update(machine.with_state(Upgraded, "")),
+            None => self.update(machine.with_state(Done, "")),
         }
     }
 
-    /// Returns the step that follows [`UpgradeStep::Pods`]. The writes of `progress` are ignored.
-    pub fn after_pod_work(self, work: PodWork, progress: Progress) -> UpgradeStep {
+    /// Returns the step that follows [`Step::Pods`]. The writes of `progress` are ignored.
+    pub fn after_pod_work(self, work: PodWork, progress: Progress) -> Step {
         match (work, progress.waiting_for) {
-            (_, Some(condition)) if self.waited < STEP_TIMEOUT || progress.is_within_grace => {
-                UpgradeStep::Wait(condition)
-            }
+            (_, Some(condition)) if self.waited < STEP_TIMEOUT || progress.is_within_grace => Step::Wait(condition),
             (PodWork::Drain(machine), Some(reason)) => self.fail(&format!("cannot drain {}: {reason}", machine.name)),
             (PodWork::Drain(machine), None) => {
-                self.reboot_drained(&MachineUpgradeRecord { stop_seconds: progress.stop_seconds, ..*machine })
+                self.reboot_drained(&MachineRecord { stop_seconds: progress.stop_seconds, ..*machine })
             }
             (PodWork::Resume(_), Some(reason)) => self.fail(&reason),
             (PodWork::Resume(machine) | PodWork::Uncordon(machine), failure) => {
-                let phase = if failure.is_some() { UpgradePhase::RollingBack } else { self.upgrade.header.phase };
-                self.write(phase, failure.as_deref(), vec![MachineUpgradeRecord { cleaned: true, ..*machine }])
+                let phase = if failure.is_some() { OperationPhase::RollingBack } else { self.record.header.phase };
+                self.write(phase, failure.as_deref(), vec![MachineRecord { cleaned: true, ..*machine }])
             }
             // The status reports the replicas that have not spread.
-            (PodWork::Rebalance, _) => self.write(UpgradePhase::Succeeded, None, Vec::new()),
+            (PodWork::Rebalance, _) => self.write(OperationPhase::Succeeded, None, Vec::new()),
         }
     }
 
-    fn reboot_drained(self, machine: &MachineUpgradeRecord) -> UpgradeStep {
+    fn reboot_drained(self, machine: &MachineRecord) -> Step {
         if self.waited >= timeout(machine) {
             return self.fail(&format!("the reboot of {} does not begin", machine.name));
         }
-        if let Some(successor) = self.successor(machine, Upgraded) {
-            return UpgradeStep::TransferLeadership(successor);
+        if let Some(successor) = self.successor(machine, Done) {
+            return Step::TransferLeadership(successor);
         }
         match self.description(machine) {
-            Some(own) if machine.state == Draining => {
-                self.update(MachineUpgradeRecord { boot: own.boot.clone(), ..machine.with_state(Restarting, "") })
+            Some(own) if machine.state == Preparing => {
+                self.update(MachineRecord { boot: own.boot.clone(), ..machine.with_state(Restarting, "") })
             }
-            _ => UpgradeStep::Reboot { machine: machine.name.clone(), boot: machine.boot.clone() },
+            _ => Step::Reboot { machine: machine.name.clone(), boot: machine.boot.clone() },
         }
     }
 }

@@ -11,8 +11,8 @@ use rpc::pb::{self, cluster_upgrade_server::ClusterUpgrade};
 use state::{Command, CommandRejection, State};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, LiveCluster, UpgradeTarget};
-use super::plan::{self, UpgradePlan};
+use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, LiveCluster, RollingTarget};
+use super::plan::{self, OperationPlan};
 use crate::leader::offload;
 use crate::machines::Machines;
 use crate::server::audit_layer::add_audit_details;
@@ -20,7 +20,7 @@ use crate::server::request::{caller, require_admin};
 use crate::status::rolling as report;
 use crate::storage::records;
 use crate::storage::rolling::{
-    self as record, MachineUpgradeState, Operation, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord, label,
+    self as record, MachineState, Operation, OperationHeader, OperationPhase, OperationRecord, TargetBinary, label,
 };
 
 /// Maximum number of attempts of a write that conflicts with the leader's writes.
@@ -34,16 +34,16 @@ const RESURVEY_DELAY: std::time::Duration = std::time::Duration::from_millis(500
 const UNRESOLVED: &str = "the last upgrade failed; repeat it, or dismiss it with `hactl cluster upgrade --cancel`";
 
 /// The administrator's operations on upgrades, independent of gRPC.
-pub struct UpgradeOperations {
+pub struct RollingOperations {
     /// The cluster to upgrade.
-    pub cluster: Arc<dyn UpgradeTarget>,
+    pub cluster: Arc<dyn RollingTarget>,
     /// The replica that holds the record.
     pub replica: Replica,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
 }
 
-impl UpgradeOperations {
+impl RollingOperations {
     async fn read(&self) -> Result<Arc<State>, Status> {
         self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))
     }
@@ -72,7 +72,7 @@ impl UpgradeOperations {
     ///
     /// # Errors
     /// Fails if there is no leader.
-    pub async fn plan(&self, request: &pb::UpgradeRequest) -> Result<UpgradePlan, Status> {
+    pub async fn plan(&self, request: &pb::UpgradeRequest) -> Result<OperationPlan, Status> {
         let state = self.read().await?;
         let mut plan = plan::plan(request, &self.observe().await);
         if let Some(running) = running(&state) {
@@ -96,15 +96,14 @@ impl UpgradeOperations {
     ///
     /// # Errors
     /// Fails if there is no leader, a precondition does not hold, or another upgrade is running.
-    pub async fn start(&self, request: &pb::UpgradeRequest, user: &str) -> Result<UpgradeRecord, Status> {
+    pub async fn start(&self, request: &pb::UpgradeRequest, user: &str) -> Result<OperationRecord, Status> {
         for _ in 0..MAX_ATTEMPTS {
             let state = self.read().await?;
             if let Some(running) = running(&state) {
                 let is_target = |binary: &pb::UpgradeBinary| {
                     running.header.binaries.iter().any(|target| target.sha256 == binary.sha256)
                 };
-                let is_skipped =
-                    |name: &String| running.in_state(MachineUpgradeState::Skipped).any(|one| one.name == *name);
+                let is_skipped = |name: &String| running.in_state(MachineState::Skipped).any(|one| one.name == *name);
                 let is_same = if request.reboot {
                     running.header.operation == Operation::Reboot && request.skip.iter().all(is_skipped)
                 } else {
@@ -115,31 +114,31 @@ impl UpgradeOperations {
                     false => Err(Status::failed_precondition(already_running(&running))),
                 };
             }
-            let mut upgrade = self.prepare(request, &self.observe().await, user)?;
-            let last = UpgradeRecord::load(&state).unwrap_or_default();
-            upgrade.header.settings.clone_from(last.header.final_settings());
+            let mut operation = self.prepare(request, &self.observe().await, user)?;
+            let last = OperationRecord::load(&state).unwrap_or_default();
+            operation.header.settings.clone_from(last.header.final_settings());
             if request.reboot {
                 if record::holds_state_version(&state) {
                     return Err(Status::failed_precondition(UNRESOLVED));
                 }
-                upgrade.header.operation = Operation::Reboot;
-                upgrade.header.phase = UpgradePhase::Rebooting;
-                upgrade.header.outdated = last.outdated();
+                operation.header.operation = Operation::Reboot;
+                operation.header.phase = OperationPhase::Rebooting;
+                operation.header.outdated = last.outdated();
             }
-            if self.write(upgrade.start_command(&state, (self.now)())).await? {
-                tracing::info!(id = upgrade.header.id, user, reboot = request.reboot, "upgrade: started");
-                return Ok(upgrade);
+            if self.write(operation.start_command(&state, (self.now)())).await? {
+                tracing::info!(id = operation.header.id, user, reboot = request.reboot, "upgrade: started");
+                return Ok(operation);
             }
         }
         Err(Status::unavailable("the upgrade record keeps changing; try again"))
     }
 
-    fn prepare(&self, request: &pb::UpgradeRequest, view: &ClusterView, user: &str) -> Result<UpgradeRecord, Status> {
+    fn prepare(&self, request: &pb::UpgradeRequest, view: &ClusterView, user: &str) -> Result<OperationRecord, Status> {
         let plan = plan::plan(request, view);
         if !plan.errors.is_empty() {
             return Err(Status::failed_precondition(plan.errors.join("\n")));
         }
-        let pending = || plan.machines.iter().filter(|machine| machine.state == MachineUpgradeState::Pending);
+        let pending = || plan.machines.iter().filter(|machine| machine.state == MachineState::Pending);
         for binary in &request.binaries {
             let masters = view.machines.values().filter(|machine| machine.member_id.is_some());
             let is_uploaded =
@@ -158,17 +157,17 @@ impl UpgradeOperations {
             version: label(&binary.version),
             ..TargetBinary::default()
         });
-        let header = UpgradeHeader {
+        let header = OperationHeader {
             id: uuid::Uuid::new_v4().to_string(),
             epoch: view.epoch,
-            phase: if pending().next().is_some() { UpgradePhase::Staging } else { UpgradePhase::CleaningUp },
+            phase: if pending().next().is_some() { OperationPhase::Staging } else { OperationPhase::CleaningUp },
             binaries: binaries.collect(),
             wire: plan.wire,
             user: label(user),
             started: (self.now)().as_second(),
-            ..UpgradeHeader::default()
+            ..OperationHeader::default()
         };
-        Ok(UpgradeRecord { header, machines: plan.machines })
+        Ok(OperationRecord { header, machines: plan.machines })
     }
 
     /// Returns the status of the running or last operation.
@@ -176,65 +175,67 @@ impl UpgradeOperations {
     /// # Errors
     /// Fails if there is no leader.
     pub async fn status(&self) -> Result<pb::UpgradeStatus, Status> {
-        let upgrade = UpgradeRecord::load(&*self.read().await?);
-        Ok(upgrade.as_ref().map(report::status).unwrap_or_default())
+        let operation = OperationRecord::load(&*self.read().await?);
+        Ok(operation.as_ref().map(report::status).unwrap_or_default())
     }
 
     /// Rolls the running upgrade back, or dismisses a failed one.
     ///
     /// # Errors
     /// Fails if there is no leader or nothing to cancel.
-    pub async fn cancel(&self, user: &str) -> Result<UpgradeRecord, Status> {
+    pub async fn cancel(&self, user: &str) -> Result<OperationRecord, Status> {
         for _ in 0..MAX_ATTEMPTS {
             let state = self.read().await?;
-            let mut upgrade =
-                UpgradeRecord::load(&state).ok_or_else(|| Status::failed_precondition("no upgrade is running"))?;
-            match upgrade.header.phase {
-                UpgradePhase::Staging
-                | UpgradePhase::Upgrading
-                | UpgradePhase::Rebooting
-                | UpgradePhase::Rebalancing
-                | UpgradePhase::Reconfiguring => {
-                    upgrade.header.phase = UpgradePhase::RollingBack;
-                    upgrade.header.failure = format!("{} cancelled it", label(user));
-                    upgrade.header.waiting_for.clear();
+            let mut operation =
+                OperationRecord::load(&state).ok_or_else(|| Status::failed_precondition("no upgrade is running"))?;
+            match operation.header.phase {
+                OperationPhase::Staging
+                | OperationPhase::Upgrading
+                | OperationPhase::Rebooting
+                | OperationPhase::Rebalancing
+                | OperationPhase::Reconfiguring => {
+                    operation.header.phase = OperationPhase::RollingBack;
+                    operation.header.failure = format!("{} cancelled it", label(user));
+                    operation.header.waiting_for.clear();
                 }
-                UpgradePhase::RolledBack | UpgradePhase::Failed => upgrade.header.phase = UpgradePhase::Dismissed,
-                UpgradePhase::RollingBack | UpgradePhase::CleaningUp if !upgrade.header.failure.is_empty() => {
-                    return Ok(upgrade);
+                OperationPhase::RolledBack | OperationPhase::Failed => {
+                    operation.header.phase = OperationPhase::Dismissed
                 }
-                UpgradePhase::Unknown => return Err(Status::failed_precondition(report::summary(&upgrade))),
+                OperationPhase::RollingBack | OperationPhase::CleaningUp if !operation.header.failure.is_empty() => {
+                    return Ok(operation);
+                }
+                OperationPhase::Unknown => return Err(Status::failed_precondition(report::summary(&operation))),
                 _ => {
                     return Err(Status::failed_precondition(
                         "no upgrade is running; to return to an earlier version, name its binary with --to",
                     ));
                 }
             }
-            if self.write(record::update_command(&state, &upgrade.header, &[], (self.now)())).await? {
-                return Ok(upgrade);
+            if self.write(record::update_command(&state, &operation.header, &[], (self.now)())).await? {
+                return Ok(operation);
             }
         }
         Err(Status::unavailable("the upgrade record keeps changing; try again"))
     }
 }
 
-fn running(state: &State) -> Option<UpgradeRecord> {
-    UpgradeRecord::load(state).filter(|upgrade| upgrade.header.phase.is_running())
+fn running(state: &State) -> Option<OperationRecord> {
+    OperationRecord::load(state).filter(|operation| operation.header.phase.is_running())
 }
 
-fn already_running(upgrade: &UpgradeRecord) -> String {
-    if upgrade.header.operation != Operation::Upgrade {
+fn already_running(operation: &OperationRecord) -> String {
+    if operation.header.operation != Operation::Upgrade {
         return format!(
             "{} is running ({}); wait for its end, or stop it with `hactl cluster reboot --cancel`",
-            report::title(&upgrade.header),
-            report::summary(upgrade)
+            report::title(&operation.header),
+            report::summary(operation)
         );
     }
     format!(
         "an upgrade to {} is running ({}); follow it with `hactl cluster upgrade`, or roll it back with \
          --cancel",
-        report::target(&upgrade.header),
-        report::summary(upgrade)
+        report::target(&operation.header),
+        report::summary(operation)
     )
 }
 
@@ -249,7 +250,7 @@ fn administrator<T>(request: &Request<T>) -> Result<String, Status> {
 
 /// The gRPC service behind `hactl cluster upgrade`.
 pub struct UpgradeService {
-    operations: UpgradeOperations,
+    operations: RollingOperations,
     machines: Machines,
     /// The name of this master.
     name: String,
@@ -261,7 +262,7 @@ impl UpgradeService {
         let machines = cluster.machines.clone();
         let name = cluster.config.name.clone();
         let operations =
-            UpgradeOperations { replica: cluster.replica.clone(), cluster, now: Arc::new(jiff::Timestamp::now) };
+            RollingOperations { replica: cluster.replica.clone(), cluster, now: Arc::new(jiff::Timestamp::now) };
         Self { operations, machines, name }
     }
 }
@@ -270,7 +271,7 @@ impl UpgradeService {
 impl ClusterUpgrade for UpgradeService {
     async fn plan(&self, request: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradePlan>, Status> {
         require_admin(&request)?;
-        let UpgradePlan { machines, errors, warnings, drain_errors, .. } =
+        let OperationPlan { machines, errors, warnings, drain_errors, .. } =
             self.operations.plan(request.get_ref()).await?;
         let machines = machines.iter().map(Into::into).collect();
         Ok(Response::new(pb::UpgradePlan { machines, errors, warnings, drain_errors }))
@@ -314,11 +315,11 @@ impl ClusterUpgrade for UpgradeService {
 
     async fn start(&self, request: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradeStatus>, Status> {
         let user = administrator(&request)?;
-        let upgrade = request.get_ref();
-        let binaries: Vec<&str> = upgrade.binaries.iter().map(|binary| binary.sha256.as_str()).collect();
-        let action = if upgrade.reboot { "reboot".to_owned() } else { format!("binaries {binaries:?}") };
-        add_audit_details(&request, format!("{action}, skipping {:?}", upgrade.skip));
-        Ok(Response::new(report::status(&self.operations.start(upgrade, &user).await?)))
+        let wanted = request.get_ref();
+        let binaries: Vec<&str> = wanted.binaries.iter().map(|binary| binary.sha256.as_str()).collect();
+        let action = if wanted.reboot { "reboot".to_owned() } else { format!("binaries {binaries:?}") };
+        add_audit_details(&request, format!("{action}, skipping {:?}", wanted.skip));
+        Ok(Response::new(report::status(&self.operations.start(wanted, &user).await?)))
     }
 
     async fn status(&self, request: Request<pb::UpgradeStatusRequest>) -> Result<Response<pb::UpgradeStatus>, Status> {

@@ -10,11 +10,11 @@ use serde_json::json;
 use super::fake::{FakeWorld, Fault, NewBinary, STATE_VERSION, checksum};
 use super::{cluster, request};
 use crate::operations::rolling::cluster::{ClusterView, MachineView, NO_SESSION};
-use crate::operations::rolling::decide::{UpgradeDecision, UpgradeStep, machines_to_describe};
+use crate::operations::rolling::decide::{Decision, Step, machines_to_describe};
 use crate::operations::rolling::plan::plan;
 use crate::status::rolling as report;
-use crate::storage::rolling::MachineUpgradeState::{self, Restarting, Restoring, Staged, Unknown, Upgraded};
-use crate::storage::rolling::{MachineUpgradeRecord, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord};
+use crate::storage::rolling::MachineState::{self, Done, Restarting, Restoring, Staged, Unknown};
+use crate::storage::rolling::{MachineRecord, OperationHeader, OperationPhase, OperationRecord, TargetBinary};
 
 fn described(world: &FakeWorld) -> ClusterView {
     let mut view = world.view();
@@ -75,8 +75,8 @@ fn a_plan_names_every_unmet_precondition() {
 
 /// Describes the next step for the machines `n1 n2 m2 m3 m1` in the given states, of which `m1` leads.
 fn decide(
-    phase: UpgradePhase,
-    states: [MachineUpgradeState; 5],
+    phase: OperationPhase,
+    states: [MachineState; 5],
     change: fn(&mut FakeWorld),
     waited_seconds: u64,
     last_error: Option<MachineError>,
@@ -86,21 +86,21 @@ fn decide(
     let mut machines = plan(&request(&["amd64"]), &described(&world)).machines;
     for (record, state) in machines.iter_mut().zip(states) {
         record.state = state;
-        if matches!(state, Upgraded | Restoring) {
+        if matches!(state, Done | Restoring) {
             activated(&mut world, &record.name, Phase::Confirmed);
         }
     }
     change(&mut world);
     let binary = TargetBinary { sha256: checksum("amd64", true), architecture: "amd64".into(), ..Default::default() };
-    let header = UpgradeHeader { id: "id".into(), epoch: 1, phase, binaries: vec![binary], ..Default::default() };
-    let upgrade = UpgradeRecord { header, machines };
+    let header = OperationHeader { id: "id".into(), epoch: 1, phase, binaries: vec![binary], ..Default::default() };
+    let upgrade = OperationRecord { header, machines };
     let mut view = world.view();
     for name in machines_to_describe(&upgrade, "m1") {
         view.machines.get_mut(&name).expect("a machine").description = Some(world.describe(&name));
     }
     let waited = Duration::from_secs(waited_seconds);
-    match (UpgradeDecision { upgrade: &upgrade, view: &view, waited, last_error: last_error.as_ref() }).next_step() {
-        UpgradeStep::Write(update) => {
+    match (Decision { record: &upgrade, view: &view, waited, last_error: last_error.as_ref() }).next_step() {
+        Step::Write(update) => {
             let machines: Vec<_> = update.machines.iter().map(|one| format!("{} {:?}", one.name, one.state)).collect();
             format!("{:?}: {}{}", update.header.phase, machines.join(", "), update.header.failure)
         }
@@ -116,10 +116,10 @@ fn activated(world: &mut FakeWorld, name: &str, phase: Phase) {
 
 #[test]
 fn each_state_has_one_next_step() {
-    use UpgradePhase::{RollingBack, Upgrading};
+    use OperationPhase::{RollingBack, Upgrading};
     let first = [Restarting, Staged, Staged, Staged, Staged];
-    let follower = [Upgraded, Upgraded, Staged, Staged, Staged];
-    let leader = [Upgraded, Upgraded, Upgraded, Upgraded, Staged];
+    let follower = [Done, Done, Staged, Staged, Staged];
+    let leader = [Done, Done, Done, Done, Staged];
     let nothing: fn(&mut FakeWorld) = |_| {};
     let m3_down: fn(&mut FakeWorld) = |world| world.machine("m3").down = true;
     let m2_unhealthy: fn(&mut FakeWorld) = |world| world.machine("m2").fault = Some(Fault::Master);
@@ -127,13 +127,13 @@ fn each_state_has_one_next_step() {
         activated(world, "n1", Phase::Activating);
         world.machine("n1").new_binary = NewBinary::StartsNoPod;
     };
-    type Case = (UpgradePhase, [MachineUpgradeState; 5], fn(&mut FakeWorld), u64, &'static str);
+    type Case = (OperationPhase, [MachineState; 5], fn(&mut FakeWorld), u64, &'static str);
     let cases: &[Case] = &[
         (Upgrading, [Staged; 5], nothing, 0, "Upgrading: n1 Restarting"),
         (Upgrading, first, nothing, 0, "Activate { machine: \"n1\""),
         (Upgrading, first, |world| activated(world, "n1", Phase::Activating), 0, "Confirm(\"n1\")"),
         // A confirmation whose response was lost counts, however late it is seen.
-        (Upgrading, first, |world| activated(world, "n1", Phase::Confirmed), 999, "Upgrading: n1 Upgraded"),
+        (Upgrading, first, |world| activated(world, "n1", Phase::Confirmed), 999, "Upgrading: n1 Done"),
         (Upgrading, first, |world| activated(world, "n1", Phase::RolledBack), 0, "RollingBack: the new binary failed"),
         (Upgrading, first, |world| world.machine("n1").down = true, 49, "Wait(\"n1 is not back"),
         (Upgrading, first, |world| world.machine("n1").down = true, 50, "RollingBack: n1 is not back"),
@@ -146,14 +146,14 @@ fn each_state_has_one_next_step() {
         (Upgrading, first, starts_no_pod, 0, "RollingBack: n1 cannot run a test pod: no sandbox"),
         (Upgrading, follower, |world| world.machine("n1").runs_new = false, 0, "RollingBack: n1 no longer runs"),
         (Upgrading, leader, nothing, 0, "TransferLeadership(2)"),
-        (Upgrading, [Upgraded; 5], nothing, 0, "CleaningUp: "),
-        (Upgrading, [Upgraded; 5], m3_down, 0, "Wait("),
+        (Upgrading, [Done; 5], nothing, 0, "CleaningUp: "),
+        (Upgrading, [Done; 5], m3_down, 0, "Wait("),
         (Upgrading, [Unknown, Staged, Staged, Staged, Staged], nothing, 0, "Idle"),
-        (UpgradePhase::Unknown, [Staged; 5], nothing, 0, "Idle"),
-        (RollingBack, [Upgraded; 5], nothing, 0, "RollingBack: m3 Restoring"),
-        (RollingBack, [Upgraded, Upgraded, Staged, Staged, Restoring], nothing, 0, "TransferLeadership(2)"),
-        (RollingBack, [Upgraded, Upgraded, Upgraded, Staged, Staged], m3_down, 0, "Wait(\"restarting m2 would lose"),
-        (RollingBack, [Upgraded, Upgraded, Upgraded, Staged, Staged], m3_down, 30, "RollingBack: m2 RollbackFailed"),
+        (OperationPhase::Unknown, [Staged; 5], nothing, 0, "Idle"),
+        (RollingBack, [Done; 5], nothing, 0, "RollingBack: m3 Restoring"),
+        (RollingBack, [Done, Done, Staged, Staged, Restoring], nothing, 0, "TransferLeadership(2)"),
+        (RollingBack, [Done, Done, Done, Staged, Staged], m3_down, 0, "Wait(\"restarting m2 would lose"),
+        (RollingBack, [Done, Done, Done, Staged, Staged], m3_down, 30, "RollingBack: m2 RollbackFailed"),
         (RollingBack, [Staged; 5], nothing, 0, "CleaningUp: "),
     ];
     for (phase, states, change, waited, want) in cases {
@@ -200,26 +200,26 @@ fn a_restarted_machine_must_be_no_worse_than_before() {
         (&full, &full, false),
         (&full, &starts_no_pod, true),
     ] {
-        let record = before.with_problems(MachineUpgradeRecord::default());
+        let record = before.with_problems(MachineRecord::default());
         assert_eq!(after.regression(&record).is_some(), is_worse, "{before:?}, then {after:?}");
     }
 }
 
 #[test]
 fn records_of_other_builds_are_read_and_their_fields_are_kept() {
-    let header: UpgradeHeader = serde_json::from_value(json!({"phase": "Upgrading", "later": [1]})).expect("parses");
-    assert_eq!(header.phase, UpgradePhase::Upgrading);
+    let header: OperationHeader = serde_json::from_value(json!({"phase": "Upgrading", "later": [1]})).expect("parses");
+    assert_eq!(header.phase, OperationPhase::Upgrading);
     assert_eq!(serde_json::to_value(&header).expect("JSON")["later"], json!([1]));
-    let header: UpgradeHeader = serde_json::from_value(json!({"phase": "Paused"})).expect("parses");
-    assert!(header.phase == UpgradePhase::Unknown && header.phase.is_running());
+    let header: OperationHeader = serde_json::from_value(json!({"phase": "Paused"})).expect("parses");
+    assert!(header.phase == OperationPhase::Unknown && header.phase.is_running());
 
     let stored = json!({
         "name": "a", "position": 1, "master": true, "node": true, "architecture": "amd64", "from_version": "1.0",
         "state": "Upgraded", "detail": "", "skip_requested": false, "instance": u64::MAX, "restarts": 1,
         "resumable": false, "cleaned": false, "later": "kept",
     });
-    let machine: MachineUpgradeRecord = serde_json::from_value(stored.clone()).expect("parses");
-    assert_eq!(serde_json::to_value(machine.with_state(Upgraded, "")).expect("JSON"), stored);
+    let machine: MachineRecord = serde_json::from_value(stored.clone()).expect("parses");
+    assert_eq!(serde_json::to_value(machine.with_state(Done, "")).expect("JSON"), stored);
 }
 
 #[test]

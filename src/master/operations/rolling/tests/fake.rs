@@ -12,7 +12,7 @@ use rpc::pb::apply_settings_request::Action;
 use rpc::pb::upgrade_attempt::Phase;
 use tokio::time::Instant;
 
-use crate::operations::rolling::cluster::{ClusterView, MachineView, UpgradeTarget};
+use crate::operations::rolling::cluster::{ClusterView, MachineView, RollingTarget};
 
 /// The state version of the fake cluster and of its old binary.
 pub const STATE_VERSION: u32 = 5;
@@ -272,7 +272,7 @@ impl FakeCluster {
 }
 
 #[async_trait::async_trait]
-impl UpgradeTarget for FakeCluster {
+impl RollingTarget for FakeCluster {
     async fn survey(&self) -> ClusterView {
         self.world().view()
     }

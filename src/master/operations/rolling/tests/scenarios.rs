@@ -18,18 +18,18 @@ use super::fake::{FakeCluster, FakeMachine, FakeWorld, Fault, NewBinary, STATE_V
 use super::{cluster, request};
 use crate::leader::LeaderContext;
 use crate::operations::rolling::cluster::skipped_state_versions;
-use crate::operations::rolling::driver::UpgradeDriver;
-use crate::operations::rolling::service::UpgradeOperations;
+use crate::operations::rolling::driver::RollingDriver;
+use crate::operations::rolling::service::RollingOperations;
 use crate::operations::rolling::versions::StateVersionUpgrader;
 use crate::status::rolling as report;
-use crate::storage::rolling::{self as record, MachineUpgradeState, UpgradePhase, UpgradeRecord};
+use crate::storage::rolling::{self as record, MachineState, OperationPhase, OperationRecord};
 
 const TICK: Duration = Duration::from_millis(200);
 
 /// A simulated cluster with its replicated state, its elections and its leader's task.
 struct UpgradeSimulation {
     cluster: FakeCluster,
-    operations: UpgradeOperations,
+    operations: RollingOperations,
     controls: TestControls,
     term: u64,
     /// The leader's name and task.
@@ -48,7 +48,7 @@ impl UpgradeSimulation {
         assert_eq!(replica.propose(command).await.expect("applies").rejection, None);
         let cluster = cluster(masters);
         let now = Arc::new(|| jiff::Timestamp::UNIX_EPOCH);
-        let operations = UpgradeOperations { cluster: Arc::new(cluster.clone()), replica, now };
+        let operations = RollingOperations { cluster: Arc::new(cluster.clone()), replica, now };
         Self { cluster, operations, controls, term: 1, driver: None, unstable: false, progress: (0, 0) }
     }
 
@@ -56,8 +56,8 @@ impl UpgradeSimulation {
         self.operations.replica.local_state()
     }
 
-    fn record(&self) -> UpgradeRecord {
-        UpgradeRecord::load(&self.state()).expect("a record")
+    fn record(&self) -> OperationRecord {
+        OperationRecord::load(&self.state()).expect("a record")
     }
 
     fn change(&self, change: impl FnOnce(&mut FakeWorld)) {
@@ -132,7 +132,7 @@ impl UpgradeSimulation {
                 seeds: Arc::new(SeedGenerator::new(self.term)),
                 store_limits: Arc::new(crate::StoreLimits::default),
             };
-            let driver = UpgradeDriver::new(self.operations.cluster.clone(), context, self.term);
+            let driver = RollingDriver::new(self.operations.cluster.clone(), context, self.term);
             self.driver = Some((leader, tokio::spawn(driver.run())));
         }
     }
@@ -146,11 +146,11 @@ impl UpgradeSimulation {
         }
     }
 
-    fn phase(&self) -> UpgradePhase {
+    fn phase(&self) -> OperationPhase {
         record::header(&self.state()).expect("a record").phase
     }
 
-    async fn finish(&mut self) -> UpgradePhase {
+    async fn finish(&mut self) -> OperationPhase {
         self.run_until(|simulation| !simulation.phase().is_running()).await;
         self.phase()
     }
@@ -176,14 +176,14 @@ async fn nodes_then_followers_then_the_leader_are_upgraded_once() {
         let mut simulation = UpgradeSimulation::new(masters).await;
         let started = Instant::now();
         simulation.start().await;
-        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
         assert!(started.elapsed() < Duration::from_secs(50), "{:?}", started.elapsed());
         assert!(!simulation.has_staged_files() && !record::holds_state_version(&simulation.state()));
         assert_eq!(report::summary(&simulation.record()), format!("upgraded {} machines to hactl 2.0", masters + 2));
         assert_eq!(simulation.event_reasons(), ["MachineUpgraded", "UpgradeStarted", "UpgradeSucceeded"]);
 
         simulation.start().await;
-        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
         assert!(report::summary(&simulation.record()).starts_with("no machine needed an upgrade"));
         assert_eq!(simulation.restarts(), restarts);
     }
@@ -192,8 +192,8 @@ async fn nodes_then_followers_then_the_leader_are_upgraded_once() {
 #[tokio::test(start_paused = true)]
 async fn an_upgrade_and_its_rollback_survive_a_change_of_leader_at_every_step() {
     for (on_m3, phase, upgraded) in [
-        (NewBinary::Works, UpgradePhase::Succeeded, "m1 m2 m3 n1 n2"),
-        (NewBinary::CrashesAtOnce, UpgradePhase::RolledBack, ""),
+        (NewBinary::Works, OperationPhase::Succeeded, "m1 m2 m3 n1 n2"),
+        (NewBinary::CrashesAtOnce, OperationPhase::RolledBack, ""),
     ] {
         let mut simulation = UpgradeSimulation::new(3).await;
         simulation.unstable = true;
@@ -222,7 +222,7 @@ async fn a_faulty_binary_is_rolled_back_everywhere() {
         let mut simulation = UpgradeSimulation::new(masters).await;
         simulation.change(|world| world.machine(machine).new_binary = behaviour);
         simulation.start().await;
-        assert_eq!(simulation.finish().await, UpgradePhase::RolledBack, "{failure}");
+        assert_eq!(simulation.finish().await, OperationPhase::RolledBack, "{failure}");
         let summary = report::summary(&simulation.record());
         assert!(summary.contains(failure), "{summary}");
         assert!(restarts.is_empty() || simulation.restarts() == restarts, "{failure}: {}", simulation.restarts());
@@ -242,7 +242,7 @@ async fn masters_that_are_not_nodes_are_rolled_back_when_the_first_node_starts_n
             }
         });
         simulation.start().await;
-        assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+        assert_eq!(simulation.finish().await, OperationPhase::RolledBack);
         assert_eq!((simulation.restarts().as_str(), simulation.upgraded().as_str()), (restarts, ""));
     }
 }
@@ -260,7 +260,7 @@ async fn a_cluster_without_a_ready_node_is_upgraded_whether_or_not_that_repairs_
             machine.new_binary = new_binary;
         }
         simulation.start().await;
-        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
         assert!(simulation.cluster.world().machines.values().all(|machine| machine.runs_new));
     }
 }
@@ -273,7 +273,7 @@ async fn a_node_that_was_broken_before_does_not_vouch_for_the_binary() {
         world.machines.values_mut().for_each(|machine| machine.new_binary = NewBinary::StartsNoPod);
     });
     simulation.start().await;
-    assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+    assert_eq!(simulation.finish().await, OperationPhase::RolledBack);
     assert_eq!(simulation.restarts(), "+n1 +n2 -n2 -n1");
 }
 
@@ -288,7 +288,7 @@ async fn an_unhealthy_master_is_the_first_and_the_others_follow_if_the_quorum_al
             world.machine("m3").is_repairable = is_repairable;
         });
         simulation.start().await;
-        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
         assert_eq!(simulation.restarts(), restarts);
     }
 }
@@ -306,7 +306,7 @@ async fn a_failure_while_staging_restarts_nothing() {
         let mut simulation = UpgradeSimulation::new(3).await;
         simulation.start().await;
         simulation.change(change);
-        assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+        assert_eq!(simulation.finish().await, OperationPhase::RolledBack);
         let summary = report::summary(&simulation.record());
         assert!(summary.contains("before any machine was restarted") && summary.contains(failure), "{summary}");
         assert!(simulation.restarts().is_empty() && !simulation.has_staged_files());
@@ -319,7 +319,7 @@ async fn a_rollback_that_would_lose_the_quorum_continues_when_the_master_is_back
     simulation.start().await;
     simulation.run_until_restarted("+m3").await;
     simulation.change(|world| world.machine("m3").down = true);
-    assert_eq!(simulation.finish().await, UpgradePhase::Failed);
+    assert_eq!(simulation.finish().await, OperationPhase::Failed);
     assert_eq!(simulation.upgraded(), "m2 m3");
     let mut status = pb::ClusterStatusResponse::default();
     report::add_to_cluster_status(&mut status, &simulation.state());
@@ -327,7 +327,7 @@ async fn a_rollback_that_would_lose_the_quorum_continues_when_the_master_is_back
     assert!(status.problems[0].message.contains("m2, m3 may still run the new binary"), "{status:?}");
 
     simulation.change(|world| world.machine("m3").down = false);
-    simulation.run_until(|simulation| simulation.phase() == UpgradePhase::RolledBack).await;
+    simulation.run_until(|simulation| simulation.phase() == OperationPhase::RolledBack).await;
     assert!(simulation.upgraded().is_empty() && !simulation.has_staged_files());
 }
 
@@ -350,7 +350,7 @@ async fn one_upgrade_runs_at_a_time_and_holds_the_state_version_until_it_is_dism
     assert!(rejected.message().contains("an upgrade to hactl 2.0 is running"), "{rejected}");
 
     simulation.operations.cancel("admin").await.expect("cancels");
-    assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+    assert_eq!(simulation.finish().await, OperationPhase::RolledBack);
     assert_eq!(simulation.restarts(), "+n1 +n2 +m2 -m2 -n2 -n1");
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(simulation.state().version() < state::VERSION);
@@ -371,7 +371,7 @@ async fn machines_that_cannot_be_upgraded_are_skipped_and_hold_the_state_version
     let mut request = request(&["amd64", "arm64"]);
     request.skip.push("n1".into());
     simulation.operations.start(&request, "admin").await.expect("starts");
-    assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+    assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
     assert_eq!((simulation.restarts().as_str(), simulation.has_staged_files()), ("+m3 +m4 +m5", false));
 
     let upgrade = simulation.record();
@@ -391,9 +391,9 @@ async fn machines_may_join_leave_and_restart_once_meanwhile() {
         world.machines.insert("n3".into(), FakeMachine::new(None));
         world.machine("n1").restart(true);
     });
-    assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+    assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
     let upgrade = simulation.record();
-    let skipped: Vec<_> = upgrade.in_state(MachineUpgradeState::Skipped).map(|one| one.name.as_str()).collect();
+    let skipped: Vec<_> = upgrade.in_state(MachineState::Skipped).map(|one| one.name.as_str()).collect();
     assert_eq!((skipped, simulation.upgraded().as_str()), (vec!["n2", "n3"], "m1 m2 m3 n1"));
 
     let missing = simulation.operations.start(&request(&["amd64"]), "admin").await.expect_err("not uploaded");
@@ -406,9 +406,9 @@ async fn a_restored_snapshot_does_not_continue_its_upgrade() {
     simulation.start().await;
     simulation.run_until_restarted("+n2").await;
     simulation.change(|world| world.epoch += 1);
-    assert_eq!(simulation.finish().await, UpgradePhase::Failed);
+    assert_eq!(simulation.finish().await, OperationPhase::Failed);
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!((simulation.phase(), simulation.restarts().as_str()), (UpgradePhase::Failed, "+n1 +n2"));
+    assert_eq!((simulation.phase(), simulation.restarts().as_str()), (OperationPhase::Failed, "+n1 +n2"));
     assert!(simulation.record().header.failure.contains("restored"));
 }
 
@@ -430,7 +430,7 @@ async fn an_operation_is_a_notice_while_it_runs() {
         }
         assert_eq!(notices(&simulation), [code]);
 
-        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
         assert_eq!(notices(&simulation), []);
     }
 }
@@ -442,7 +442,7 @@ async fn each_machine_reboots_once_whoever_leads() {
         simulation.unstable = unstable;
         simulation.reboot().await;
         simulation.operations.start(&request(&["amd64"]), "admin").await.expect_err("one operation at a time");
-        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
 
         let mut restarts = simulation.cluster.world().restarts.clone();
         restarts.sort();
@@ -460,7 +460,7 @@ async fn a_reboot_stops_at_a_machine_that_does_not_return_in_a_new_boot() {
         simulation.change(|world| world.machine("n1").down = is_down);
         tokio::time::advance(Duration::from_secs(14 * 60)).await;
 
-        assert_eq!(simulation.finish().await, UpgradePhase::Failed);
+        assert_eq!(simulation.finish().await, OperationPhase::Failed);
         assert!(simulation.restarts().split(' ').all(|restart| restart == "*n1"));
         assert!(simulation.record().machines[0].cleaned, "it is uncordoned");
         let mut status = pb::ClusterStatusResponse::default();
@@ -514,17 +514,17 @@ async fn a_reboot_waits_for_a_slow_pod_to_stop_and_to_serve_again() {
         simulation.run_until(|simulation| !simulation.record().machines[0].boot.is_empty()).await;
         for minutes in [0, 58] {
             simulation.skip_minutes(minutes).await;
-            assert_eq!((simulation.phase(), simulation.restarts().as_str()), (UpgradePhase::Rebooting, ""));
+            assert_eq!((simulation.phase(), simulation.restarts().as_str()), (OperationPhase::Rebooting, ""));
         }
 
         simulation.run_until(|simulation| simulation.record().header.waiting_for.contains("default/db")).await;
         assert_eq!(simulation.restarts(), "*n1", "the pod's status is from before the reboot");
         if returns {
             simulation.store_slow_pod("2026-01-01T01:00:00Z").await;
-            assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+            assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
         } else {
             simulation.skip_minutes(15).await;
-            assert_eq!((simulation.finish().await, simulation.restarts().as_str()), (UpgradePhase::Failed, "*n1"));
+            assert_eq!((simulation.finish().await, simulation.restarts().as_str()), (OperationPhase::Failed, "*n1"));
         }
         let node = control::object::record::parse(simulation.state().get(&Key::node("n1")).expect("a Node"));
         assert_ne!(node.expect("readable")["spec"]["unschedulable"], true);
@@ -536,11 +536,11 @@ async fn a_changed_setting_restarts_each_machine_even_one_that_was_down() {
     let mut simulation = UpgradeSimulation::new(3).await;
     simulation.change(|world| world.machine("n2").down = true);
     simulation.change_settings().await;
-    assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+    assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
 
     simulation.change(|world| world.machine("n2").down = false);
     simulation.run_until_restarted("n2").await;
-    assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+    assert_eq!(simulation.finish().await, OperationPhase::Succeeded);
     assert_eq!(simulation.restarts(), "+n1 +m2 +m3 +m1 +n2");
 }
 
@@ -549,7 +549,7 @@ async fn a_setting_with_which_a_machine_does_not_return_is_undone() {
     let mut simulation = UpgradeSimulation::new(3).await;
     simulation.change(|world| world.machine("m3").rejects_settings = true);
     simulation.change_settings().await;
-    assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+    assert_eq!(simulation.finish().await, OperationPhase::RolledBack);
 
     let ended = Instant::now();
     simulation.run_until(|_| ended.elapsed() > Duration::from_secs(60)).await;
