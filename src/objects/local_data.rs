@@ -42,6 +42,11 @@ pub enum LocalData {
 }
 
 impl LocalData {
+    /// Returns whether the data is deleted with the pod, so that its owner's word is enough to give it up.
+    pub fn ends_with_pod(&self) -> bool {
+        matches!(self, Self::Volume(_) | Self::Memory(_))
+    }
+
     /// Returns the annotation, as `key: "value"`, that declares this to be scratch space, or `None` if none can.
     pub fn opt_out(&self) -> Option<String> {
         match self {

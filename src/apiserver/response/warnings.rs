@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, header};
-use objects::kinds::annotations::{AT_MOST_ONCE, DESCHEDULE, FENCING_LEASE_SECONDS, FENCING_OPT_IN, IO_FENCE};
+use objects::kinds::annotations::{
+    AT_MOST_ONCE, DESCHEDULE, FENCING_LEASE_SECONDS, FENCING_OPT_IN, IO_FENCE, STATELESS,
+};
 use objects::kinds::apps::workload::{AUTO_ROLLBACK, OBSERVED_DIGESTS, RESTART_ON_CHANGE, RESTARTED_FOR, START_AFTER};
 use objects::meta;
 use parking_lot::Mutex;
@@ -20,12 +22,13 @@ const MAX_WARNINGS: usize = 256;
 pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
     let template = ["spec", "template", "metadata", "annotations"];
     let pod_annotations = [AT_MOST_ONCE, FENCING_LEASE_SECONDS, DESCHEDULE];
-    let workload_annotations = [START_AFTER, RESTART_ON_CHANGE, AUTO_ROLLBACK];
     let supported = match plural {
         "pods" => &pod_annotations[..],
-        "deployments" => &workload_annotations,
-        "statefulsets" | "daemonsets" => &workload_annotations[..2],
-        "jobs" | "replicationcontrollers" => &workload_annotations[..1],
+        "deployments" => &[START_AFTER, RESTART_ON_CHANGE, AUTO_ROLLBACK, STATELESS],
+        "statefulsets" | "daemonsets" => &[START_AFTER, RESTART_ON_CHANGE],
+        "replicationcontrollers" => &[START_AFTER, STATELESS],
+        "jobs" => &[START_AFTER],
+        "namespaces" => &[STATELESS],
         "storageclasses" => &[AT_MOST_ONCE],
         "csidrivers" => &[IO_FENCE],
         _ => &[],

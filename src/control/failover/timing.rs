@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | 2.5 s | other nodes start to ping its pods | half of [`Timing::grace_period`] |
 //! | 5 s | it is Down and is released; its pods lose their endpoints and leases | [`Timing::grace_period`] |
-//! | 10 s | its replicas get stand-ins, and pods with a fencing lease are evicted | + [`Timing::timeout`] |
+//! | 10 s | pods that may overlap get stand-ins, and pods with a fencing lease are evicted | + [`Timing::timeout`] |
 //! | 12 s | a pod with the default lease of 5 s is known to have stopped | 5 s + [`lease_expiry`] |
 //! | 350 s | the other pods are evicted | [`UPSTREAM_GRACE_PERIOD`] + [`UPSTREAM_TOLERATION`] |
 //!
@@ -97,6 +97,11 @@ pub const PENDING_TOLERATION: Duration = Duration::from_secs(30);
 /// How much sooner stand-ins start on an unsteady machine. Its pods would otherwise never leave it if each absence ends
 /// within the default [`Timing::timeout`].
 pub const UNSTEADY_ADVANCE: Duration = Duration::from_secs(5);
+/// How long after its grace period a pod that hactl has evicted holds up its replacement if its node has failed. The
+/// failure alone would have led to a replacement by then.
+pub const MAX_STOP_WAIT: Duration = UPSTREAM_GRACE_PERIOD.saturating_add(UPSTREAM_TOLERATION);
+/// Time without a heartbeat after which a cloud machine that holds no data is replaced, although it runs.
+pub const MACHINE_TIMEOUT: Duration = UPSTREAM_TOLERATION;
 
 // The return of a machine.
 

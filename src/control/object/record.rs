@@ -273,6 +273,11 @@ pub fn typed<T: DeserializeOwned>(record: &Record) -> Option<T> {
     parse_with(record, |json| serde_json::from_slice(json).ok()).ok()?
 }
 
+/// Returns whether a record's JSON contains `word`. It is a cheap filter before a parse, and must decide nothing.
+pub(crate) fn mentions(record: &Record, word: &str) -> bool {
+    str::from_utf8(&record.body).is_ok_and(|body| body.contains(word))
+}
+
 /// Returns the storage key of an object. The namespace is ignored for cluster-scoped kinds.
 pub fn key(kind: &Kind, namespace: &str, name: &str) -> Key {
     resource_of(kind).key(if kind.namespaced { namespace } else { "" }, name)

@@ -3,7 +3,8 @@
 //!
 //! **Invariant:** a pod counts until it has finished, is terminating or is marked for [`crate::failover::replica`],
 //! and only then is it replaced. A key is reconciled again only after its last plan is applied, so no pod is created
-//! twice. An at-most-once pod is not replaced until it has stopped. A replica has at most one unmarked stand-in.
+//! twice. A pod that runs at most once, or that hactl has evicted and that may not overlap, is not replaced until it
+//! has stopped. A replica has at most one unmarked stand-in.
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;

@@ -32,7 +32,7 @@ pub struct PodCounts {
     pub available: usize,
     /// The pods that are being deleted and have not finished.
     pub terminating: usize,
-    /// The at-most-once pods that are not active but may still be running.
+    /// The pods that are not active, but may still run and must not overlap with a replacement.
     pub stopping: usize,
 }
 
@@ -127,14 +127,14 @@ impl PodIndex for ReplicaSetPodIndex {
         let counts = &mut self.counts;
         if !header.is_active() {
             change.count_if(&mut counts.terminating, !header.is_finished());
-            change.count_if(&mut counts.stopping, lease::is_exclusive(pod));
+            change.count_if(&mut counts.stopping, replica::delays_replacement(pod));
             return true;
         }
         let entry = || (replica::replica_name(key, pod).to_owned(), pod.created, key.clone());
         match header.role() {
             Role::Lost | Role::Returned => change.update_set(&mut self.originals, entry()),
             Role::Rebalancing => change.update_set(&mut self.moving, key.clone()),
-            Role::Replica | Role::Restored => {}
+            Role::Replica | Role::Restored | Role::Stopping => {}
         }
         if !header.role().counts() {
             return true;

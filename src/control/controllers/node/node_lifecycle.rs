@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Node;
 use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError, TypedApiObject};
 use serde_json::Value;
-use state::resource::{NODES, PODS};
+use state::resource::{AUTOSCALERS, DEPLOYMENTS, NAMESPACES, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
 use state::{ChangeEvent, Key, Record, Resource, State};
 
 use super::capacity::Capacity;
@@ -33,11 +33,20 @@ const LARGE_POD_BYTES: u64 = 32 << 10;
 const OBJECT_TTL: &str = "node.alpha.kubernetes.io/ttl";
 
 /// The node lifecycle controller, which manages node taints, pod readiness and taint-based eviction.
-pub const CONTROLLER: Controller = Controller { name: "node", watches: &[NODES, PODS], keys, reconcile, resync };
+pub const CONTROLLER: Controller = Controller {
+    name: "node",
+    watches: &[NODES, PODS, DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS, NAMESPACES, AUTOSCALERS],
+    keys,
+    reconcile,
+    resync,
+};
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     if Resource::of(&event.key) == NODES {
         return vec![event.key.clone()];
+    }
+    if Resource::of(&event.key) != PODS {
+        return if replica::is_new_declaration(event) { failed_nodes(state) } else { Vec::new() };
     }
 
     let Some(pod) = event.new.as_ref().filter(|pod| !pod.header.node.is_empty()) else { return Vec::new() };
@@ -58,6 +67,11 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
             || !(is_out_of_service(node) || PodHeader::new(pod).is_ready() || gate::released_since_ms(node).is_some())
     });
     if is_unaffected { Vec::new() } else { vec![key] }
+}
+
+fn failed_nodes(state: &State) -> Vec<Key> {
+    let failed = state.list(NODES, None).filter(|(_, node)| !NodeHeader::new(node).is_ready());
+    failed.map(|(key, _)| key.clone()).collect()
 }
 
 /// Returns the keys of all Nodes, and of missing Nodes to which pods are still bound.
@@ -144,6 +158,7 @@ fn sync_pod(key: &Key, pod: &Record, step: status::Step, cx: &ReconcileContext) 
         status::Step::ResumeTraffic => set_ready(ConditionStatus::True, ""),
         status::Step::MarkLost => replica::mark(key, pod, Mark::Lost, cx),
         status::Step::MarkReturned => replica::mark(key, pod, Mark::Returned, cx),
+        status::Step::Unmark => replica::unmark(key, pod, cx),
         status::Step::Delete => write::delete(key, pod, cx),
     }
 }
@@ -219,7 +234,6 @@ mod tests {
     use objects::kinds::RESTARTING;
     use objects::typed::TypedJson;
     use serde_json::json;
-    use state::resource::DEPLOYMENTS;
 
     use super::*;
     use crate::failover::health::taints::UNREACHABLE;

@@ -45,9 +45,8 @@ impl Verdict {
     /// Reads the verdict from the header of a Node, without decoding the object.
     pub fn of(node: &Record) -> Self {
         let header = NodeHeader::new(node);
-        let taints = header.taints_json();
         let health = if header.is_ready() {
-            if taints.contains(DEGRADED) { Health::Degraded } else { Health::Healthy }
+            if header.has_taint(DEGRADED) { Health::Degraded } else { Health::Healthy }
         } else if header.pods_unreachable_since_ms().is_some() {
             Health::Down
         } else if header.is_unknown() {
@@ -55,7 +54,7 @@ impl Verdict {
         } else {
             Health::NotReady
         };
-        Self { health, is_unsteady: taints.contains(UNSTEADY) }
+        Self { health, is_unsteady: header.has_taint(UNSTEADY) }
     }
 
     /// Returns whether the machine gets pods, addresses and leadership only if no other can take them.

@@ -1,5 +1,5 @@
-//! Finds, for `hactl cluster status`, the failovers that cannot finish: halted evictions, and replacements that are
-//! rejected or fit on no node. `outage` describes the stateful pods that wait for their node.
+//! Finds, for `hactl cluster status`, the failovers that cannot finish: halted evictions, pods that get no stand-in,
+//! and replacements that are rejected or fit on no node. `outage` describes the stateful pods.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,7 @@ use state::resource::{NODES, PODS};
 use state::{Key, State};
 
 use crate::failover::gate::{self, Failures, Refusal};
+use crate::failover::replica::{self, IF_STATELESS, OverlapError};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, event, json, query, record};
 
@@ -66,6 +67,35 @@ fn kept_pods(state: &State) -> Vec<(&str, Problem)> {
         }
     }
     problems
+}
+
+/// Returns the problem of a failed node's pods that are down, and would get stand-ins if their owners allowed it.
+pub(super) fn undeclared_pods(state: &State, node: &str) -> Option<Problem> {
+    let mut pods = Vec::new();
+    let mut commands = BTreeSet::new();
+    for key in state.on_node(node) {
+        let Some(pod) = state.get(key) else { continue };
+        let header = PodHeader::new(pod);
+        if !header.is_active() || header.is_ready() || header.is_awaited() {
+            continue;
+        }
+        if let Err(OverlapError::Undeclared { command, .. }) = replica::check_overlap(state, key, pod) {
+            pods.push(format!("{}/{}", key.namespace, key.name));
+            commands.insert(format!("`{command}`"));
+        }
+    }
+
+    let subject = match pods.as_slice() {
+        [] => return None,
+        [pod] => format!("pod {pod} gets no stand-in, and waits"),
+        _ => format!("pods {} get no stand-ins, and wait", name_some(&pods)),
+    };
+    let remedy = format!(
+        "{IF_STATELESS}, run {}. Otherwise a pod is replaced after its eviction, or when the machine is known to be off",
+        name_some(&Vec::from_iter(commands))
+    );
+    let problem = Problem::new(Code::FailoverBlocked, format!("{subject} for node {node}"), remedy);
+    Some(problem.about(Subject::node(node)))
 }
 
 fn name_some(names: &[String]) -> String {

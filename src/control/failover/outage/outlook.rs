@@ -6,6 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use state::{Key, Record, State};
 
+use crate::cluster_settings;
 use crate::failover::clock::Clock;
 use crate::failover::outage;
 use crate::failover::replica::facts::{self, TaintedNode, TaintedPod};
@@ -16,7 +17,6 @@ use crate::failover::timing::Timing;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
 use crate::timers::monotonic::Timers;
-use crate::{cluster_settings, storage};
 
 /// Returns sentences, without the last full stop, about the pod's stand-in or eviction. `None` if the pod has ended,
 /// or may get a stand-in and needs none yet. `now_ms` is Unix time.
@@ -43,9 +43,7 @@ fn describe_stand_in(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Str
         Some((key, _)) => format!("Its stand-in {} is not Ready yet", key.name),
         None => "It gets a stand-in".to_owned(),
     };
-    let keeps_data = storage::local_data(state, key, pod).is_ok_and(|data| !data.is_empty());
-    let ending = if keeps_data { ", because it has local data" } else { " and is steady" };
-    let outlook = format!("{stand_in}. The pod stays if its node returns in time{ending}");
+    let outlook = format!("{stand_in}. The pod stays if its node returns in time and is steady");
 
     let deadline = eviction(state, key, pod, now_ms).and_then(Result::ok);
     match deadline.and_then(describe_deadline) {
@@ -97,8 +95,7 @@ pub(crate) fn describe_role(state: &State, key: &Key, pod: &Record, now_ms: i64)
     let original = replica::original_of(state, &key.namespace, pod)?;
     Some(format!(
         "It stands in for pod {original}, whose node failed, and preempts nothing while that pod may stay. To make \
-         the move final and give up any local data of that pod, run `kubectl delete pod {original} -n {} \
-         --wait=false`.",
+         the move final, run `kubectl delete pod {original} -n {} --wait=false`.",
         key.namespace
     ))
 }

@@ -251,9 +251,12 @@ pub(crate) fn survivor(
         clock.wake_after(OVERLAP_POLL);
     }
 
-    // An unreadable pod may have local data, and cannot be unmarked.
+    // An unreadable pod cannot be unmarked.
     let pod = record::decode_or_skip::<Pod>(original).ok_or(Wait::Unreadable)?;
-    let local_data = storage::local_data(state, key, original).or(Err(Wait::Unreadable))?;
+    // Its owner has withdrawn the declaration, so the overlap ends as soon as it can, and not at the original's cost.
+    if !can_overlap(state, key, original) {
+        return if is_lost { Err(Wait::Away) } else { Ok(Survivor::OverdueOriginal) };
+    }
     let returned_ms = if is_lost { None } else { Some(marked_ms(original, &pod).ok_or(Wait::Unreadable)?) };
     let has_service = !backends::services_selecting(state, &key.namespace, [Some(original), None]).is_empty();
 
@@ -261,7 +264,6 @@ pub(crate) fn survivor(
     let facts = survivor::Facts {
         home,
         returned_ms,
-        has_local_data: !local_data.is_empty(),
         original: readiness(original, Some(&pod)),
         stand_in: StandIn {
             created_ms: stand_in.header.creation_ms,

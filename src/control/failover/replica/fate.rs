@@ -10,11 +10,11 @@
 //! | could run on no other node | never | never |
 //! | has a fencing lease | never | after 5 s, or own |
 //! | its node has the taint `out-of-service`, with any effect | never | after 5 s, or own |
-//! | cannot overlap with a copy (see `overlap`) | never | after 300 s, or own |
+//! | may not overlap with a copy (see `overlap`) | never | after 300 s, or own |
 //! | is still Ready, or was placed on the failed node knowingly | never | after 300 s, or own + 45 s |
 //! | its machine is shutting down | at once | after 300 s, or own + 45 s |
 //! | its machine is unsteady and Down, and it has no own | 5 s sooner than below | after 300 s |
-//! | **any other: an ordinary replica** | after 5 s, or own | after 300 s, or own + 45 s |
+//! | **any other that may overlap** | after 5 s, or own | after 300 s, or own + 45 s |
 //!
 //! Three rules can only postpone these times:
 //!
@@ -220,16 +220,18 @@ pub(crate) fn decide(node: &NodeFacts, pod: &PodFacts, timing: Timing) -> Fate {
     let rule = if own.is_some() { Rule::Toleration } else { Rule::Timeout };
     let prompt = Deadline { at_ms: after(start_ms, timeout), rule }.not_before(earliest_ms, Rule::MayServe);
 
-    let is_hasty = state::mutants::is_chosen("hasty-eviction");
-    let mut stand_in_ms = None;
-    let mut deadline = prompt;
-    if !(is_hasty || node.is_out_of_service || pod.mobility == Mobility::Leased) {
-        deadline = toleration_end(node, pod, own, timing).not_before(earliest_ms, Rule::MayServe);
-        if pod.mobility == Mobility::Overlapping {
-            stand_in_ms = stand_in_start_ms(node, pod, prompt.at_ms);
-        }
+    let eviction = |deadline| if node.allows_evictions { Ok(deadline) } else { Err(Stay::Halted) };
+    if state::mutants::is_chosen("hasty-eviction") {
+        return Fate { stand_in_ms: None, eviction: eviction(prompt) };
     }
-    Fate { stand_in_ms, eviction: if node.allows_evictions { Ok(deadline) } else { Err(Stay::Halted) } }
+    if node.is_out_of_service || pod.mobility == Mobility::Leased {
+        return Fate { stand_in_ms: None, eviction: eviction(prompt) };
+    }
+
+    let deadline = toleration_end(node, pod, own, timing).not_before(earliest_ms, Rule::MayServe);
+    let may_overlap = pod.mobility == Mobility::Overlapping;
+    let stand_in_ms = if may_overlap { stand_in_start_ms(node, pod, prompt.at_ms) } else { None };
+    Fate { stand_in_ms, eviction: eviction(deadline) }
 }
 
 /// Returns the earliest time at which a pod may be replaced or evicted, however short its toleration, or `None` if it

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `status.rs` | when a pod loses its traffic and gets it back, and when it counts as returned |
 //! | `fate.rs` | when it gets a stand-in, and **when it is evicted** |
-//! | `overlap.rs` | whether it can overlap with a copy, which a stand-in requires |
+//! | `overlap.rs` | whether it may overlap with a copy, which a stand-in requires |
 //! | `survivor.rs` | whether it or its stand-in stays |
 //! | `facts.rs` | nothing: it reads the input of `fate` and `survivor` |
 //! | `mark.rs`, `pod_deletion.rs` | nothing: they build the writes that carry out a step |
@@ -29,11 +29,14 @@ use objects::kinds::pod_fields;
 use state::resource::PODS;
 use state::{Key, Record, State};
 
+pub(crate) use self::mark::set_mark;
 pub use self::mark::{Mark, mark, unmark};
-pub use self::overlap::{OverlapError, can_overlap, check_overlap};
+pub(crate) use self::overlap::is_new_declaration;
+pub use self::overlap::{IF_STATELESS, OverlapError, can_overlap, check_overlap};
 use self::survivor::Survivor;
 use crate::ReconcileContext;
 use crate::failover::clock::Clock;
+use crate::failover::fence::lease;
 use crate::failover::gate;
 use crate::object::header::PodHeader;
 use crate::object::query;
@@ -105,6 +108,12 @@ impl Replica<'_> {
         }
         None
     }
+}
+
+/// Returns whether a pod that is not active may still run, and its replacement must wait until it has stopped.
+pub(crate) fn delays_replacement(pod: &Record) -> bool {
+    let header = PodHeader::new(pod);
+    lease::is_exclusive(pod) || (header.role() == Role::Stopping && header.may_run())
 }
 
 /// Returns the name that a pod shares with its stand-ins and with theirs, which is that of the first of them.

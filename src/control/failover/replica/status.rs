@@ -7,6 +7,7 @@
 //! | was down, is not any more, and its containers are ready | [`Step::ResumeTraffic`] |
 //! | can overlap, and other nodes cannot reach its Ready node | [`Step::MarkLost`]; it is never evicted for that |
 //! | is lost, and it or its node is Ready again and reachable | [`Step::MarkReturned`] |
+//! | holds up its replacement on a failed node, 350 s after its grace period | [`Step::Unmark`] |
 //! | is a replica that a shutdown has ended | [`Step::Delete`] |
 //!
 //! Only a pod that is younger than the senior witness is lost for that reason. Nodes that have joined later could
@@ -35,7 +36,7 @@ use crate::failover::clock::Clock;
 use crate::failover::fence::lease;
 use crate::failover::health::evidence::{Evidence, RemoteProbe};
 use crate::failover::health::{self, Degradation, Health, STATUS_UNKNOWN_REASON, Verdict, storage_grace, taints};
-use crate::failover::timing::{self, LAST_ENDPOINT_POLL, NODE_JOIN_TIMEOUT};
+use crate::failover::timing::{self, LAST_ENDPOINT_POLL, MAX_STOP_WAIT, NODE_JOIN_TIMEOUT};
 use crate::network::backends;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, query, record};
@@ -54,6 +55,8 @@ pub(crate) enum Step {
     MarkLost,
     /// Give it the role [`Role::Returned`].
     MarkReturned,
+    /// Take the role [`Role::Stopping`] from it, so that it is replaced as after an eviction for its node's failure.
+    Unmark,
     /// Delete it. Other controllers than ReplicaSets delete or count their own failed pods.
     Delete,
 }
@@ -106,6 +109,11 @@ impl<'a> Policy<'a> {
             Role::Lost => {
                 if !self.is_isolated && (NodeHeader::new(self.node).is_ready() || header.is_ready()) {
                     return Some(Step::MarkReturned);
+                }
+            }
+            Role::Stopping => {
+                if !NodeHeader::new(self.node).is_ready() && clock.has_passed(MAX_STOP_WAIT, pod.header.deletion_ms) {
+                    return Some(Step::Unmark);
                 }
             }
             Role::Replica | Role::Returned | Role::Restored | Role::Rebalancing => {

@@ -1,13 +1,13 @@
 //! Decides whether a pod that was lost, the *original*, or its stand-in stays. It is pure; `facts` reads its input.
 //!
-//! The original *should leave* if its machine is unsteady, it has no local data, and the stand-in is on no unsteady
-//! machine. The first row that applies counts.
+//! Either may be deleted, because `overlap` allows no other pair. The original *should leave* if its machine is
+//! unsteady, and the stand-in's is not. The first row that applies counts.
 //!
 //! | Situation | Step |
 //! |---|---|
 //! | the original should leave, and the stand-in serves | keep the stand-in |
 //! | its machine is away | wait, until `fate` evicts the original |
-//! | it returned 300 s ago, is not Ready and has no local data, and the stand-in serves | keep the stand-in |
+//! | it returned 300 s ago, is not Ready, and the stand-in serves | keep the stand-in |
 //! | it returned 300 s ago | keep the original, whatever a PodDisruptionBudget says |
 //! | the stand-in has no node, or the original is Ready and no Service selects it | keep the original |
 //! | the original should leave | wait |
@@ -33,8 +33,6 @@ pub(crate) struct Facts {
     pub home: Verdict,
     /// When the original was marked as returned, or `None` while it is lost.
     pub returned_ms: Option<i64>,
-    /// Whether the original has data that the stand-in lacks.
-    pub has_local_data: bool,
     pub original: Readiness,
     pub stand_in: StandIn,
     /// Whether a Service selects the original.
@@ -117,7 +115,7 @@ impl fmt::Display for Wait {
 /// Returns why both stay for now.
 pub(crate) fn decide(facts: &Facts, clock: &mut Clock) -> Result<Survivor, Wait> {
     let Facts { home, original, stand_in, .. } = *facts;
-    let should_leave = home.is_unsteady && !facts.has_local_data && !stand_in.is_on_unsteady_node;
+    let should_leave = home.is_unsteady && !stand_in.is_on_unsteady_node;
     if should_leave && stand_in_serves(facts, clock) {
         return Ok(Survivor::StandIn);
     }
@@ -129,7 +127,7 @@ pub(crate) fn decide(facts: &Facts, clock: &mut Clock) -> Result<Survivor, Wait>
     }
 
     if clock.has_passed(MAX_OVERLAP, returned_ms) {
-        if !original.is_ready && !facts.has_local_data && stand_in_serves(facts, clock) {
+        if !original.is_ready && stand_in_serves(facts, clock) {
             return Ok(Survivor::StandIn);
         }
         return Ok(Survivor::OverdueOriginal);
@@ -180,7 +178,6 @@ mod tests {
     const RETURNED: Facts = Facts {
         home: Verdict { health: Health::Degraded, is_unsteady: false },
         returned_ms: Some(0),
-        has_local_data: false,
         original: SERVING,
         stand_in: STAND_IN,
         has_service: true,
@@ -212,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_without_local_data_leaves_an_unsteady_machine_once_its_stand_in_serves() {
+    fn a_pod_leaves_an_unsteady_machine_once_its_stand_in_serves() {
         check(UNSTEADY, 0, Ok(Survivor::StandIn));
         check(Facts { returned_ms: None, ..UNSTEADY }, 0, Ok(Survivor::StandIn));
         check(with_stand_in(STARTING, UNSTEADY), 20, Err(Wait::Leaving));
@@ -220,7 +217,6 @@ mod tests {
         check_change(with_stand_in(started_at(0), UNSTEADY), 60, Wait::Leaving, Survivor::StandIn);
         check(with_stand_in(started_at(0), Facts { has_service: false, ..UNSTEADY }), 0, Ok(Survivor::StandIn));
 
-        check(Facts { has_local_data: true, ..UNSTEADY }, 20, Ok(Survivor::Original));
         let no_better = StandIn { is_on_unsteady_node: true, ..STAND_IN };
         check(Facts { stand_in: no_better, ..UNSTEADY }, 20, Ok(Survivor::Original));
     }
@@ -236,7 +232,6 @@ mod tests {
     #[test]
     fn an_overlap_ends_five_minutes_after_the_return() {
         check_change(BROKEN, 300, Wait::Settling, Survivor::StandIn);
-        check(Facts { has_local_data: true, ..BROKEN }, 300, Ok(Survivor::OverdueOriginal));
         check(with_stand_in(STARTING, BROKEN), 300, Ok(Survivor::OverdueOriginal));
         check(RETURNED, 300, Ok(Survivor::OverdueOriginal));
     }

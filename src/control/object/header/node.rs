@@ -93,7 +93,7 @@ impl<'a> NodeHeader<'a> {
 
     /// Returns whether the Node has a taint with this key, whatever its effect.
     pub fn has_taint(self, key: &str) -> bool {
-        self.taints().iter().any(|taint| taint.key == key)
+        self.taints_json().contains(key) && self.taints().iter().any(|taint| taint.key == key)
     }
 
     /// Returns since when the Node's pods may be evicted, in milliseconds since the Unix epoch.

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use crate::kinds::HeaderFields;
+use crate::kinds::annotations::{DESCHEDULE, STATELESS};
 use crate::{FieldErrors, FieldRef, meta, names};
 
 /// Workload annotation such as `deployment/db,job/migrate`. The first pods are created only once the listed workloads
@@ -29,11 +30,11 @@ pub fn parse_start_dependency(text: &str) -> Option<(&'static str, String, &str)
 
 pub(crate) fn validate(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let all = object.fields(&["metadata", "annotations"]);
-    for name in [RESTART_ON_CHANGE, AUTO_ROLLBACK] {
+    for name in [RESTART_ON_CHANGE, AUTO_ROLLBACK, STATELESS] {
         all.key(name).one_of(&["false", "true"], false, errors);
     }
     let of_pods = object.fields(&["spec", "template", "metadata", "annotations"]);
-    of_pods.key(crate::kinds::annotations::DESCHEDULE).one_of(&["false", "true"], false, errors);
+    of_pods.key(DESCHEDULE).one_of(&["false", "true"], false, errors);
     let after = all.key(START_AFTER);
     if after.text().split_terminator(',').any(|one| parse_start_dependency(one).is_none()) {
         errors.push(

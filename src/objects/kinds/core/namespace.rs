@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::{Value, json};
 
+use crate::kinds::annotations::STATELESS;
 use crate::kinds::validation::{metadata, status};
 use crate::kinds::{
     BuiltinKind, KindCodec, KindStrategy, SubresourceDiscoveryInfo, TableColumn, UpdateTargetSubresource, table,
@@ -68,6 +69,7 @@ fn default(object: &mut Value) {
 }
 
 fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    new.fields(&["metadata", "annotations"]).key(STATELESS).one_of(&["false", "true"], false, errors);
     let finalizers = new.fields(&["spec", "finalizers"]);
     for finalizer in finalizers.items().filter(|_| old.is_none()) {
         validate_finalizer(&FieldRef::new(finalizers.path.as_str(), finalizer.value), errors);

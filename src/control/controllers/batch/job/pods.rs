@@ -12,6 +12,7 @@ use crate::controllers::apps::claimed_pods::{ClaimedPods, PodClaimRule};
 use crate::controllers::apps::workload::KeyedRecord;
 use crate::controllers::range_set::RangeSet;
 use crate::failover::fence::lease;
+use crate::failover::replica;
 use crate::index_cache::{IndexChange, PodIndex};
 use crate::object::header::PodHeader;
 
@@ -158,7 +159,7 @@ impl PodIndex for JobPodIndex {
             IndexChange::Remove => self.terminating.contains(key),
         };
         change.update_set_if(&mut self.terminating, key, is_terminating);
-        if is_terminating && (inputs.waits_for_failure || lease::is_exclusive(pod)) {
+        if is_terminating && (inputs.waits_for_failure || replica::delays_replacement(pod)) {
             change.count_if(&mut self.awaited, true);
             self.awaited_indexes.apply(index, change);
         } else if header.is_tracked_by_job() {

@@ -37,6 +37,9 @@ pub const IMMUTABLE: [&str; 4] = [AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCED, M
 
 /// Pod annotation. If `"true"`, the pod is evicted when another node fits it better. It may be changed at any time.
 pub const DESCHEDULE: &str = "hactl.io/deschedule";
+/// Annotation of a workload or a Namespace. If `"true"`, a second copy of a pod may run beside it, and either may be
+/// discarded with what it has written. `"false"` forbids that. It is not in the pod template, so it replaces no pod.
+pub const STATELESS: &str = "hactl.io/stateless";
 pub(super) const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Copies the pod annotations that controllers read into header fields.

@@ -14,6 +14,8 @@ pub enum Role {
     Restored,
     /// It serves, but another node fits it better, and its replacement is starting there.
     Rebalancing,
+    /// hactl has evicted it, and it may not overlap with its replacement, which waits until it has stopped.
+    Stopping,
 }
 
 impl Role {
@@ -33,6 +35,7 @@ impl Role {
             Some("NodeFailure") => Self::Lost,
             Some("NodeReturned") => Self::Returned,
             Some("Rebalance") => Self::Rebalancing,
+            Some("StopsFirst") => Self::Stopping,
             Some("") => Self::Restored,
             Some(_) | None => Self::Replica,
         }
@@ -45,6 +48,7 @@ impl Role {
             Self::Lost => "NodeFailure",
             Self::Returned | Self::Restored => "NodeReturned",
             Self::Rebalancing => "Rebalance",
+            Self::Stopping => "StopsFirst",
         }
     }
 
@@ -52,7 +56,7 @@ impl Role {
     pub fn counts(self) -> bool {
         match self {
             Self::Replica | Self::Restored => true,
-            Self::Lost | Self::Returned | Self::Rebalancing => false,
+            Self::Lost | Self::Returned | Self::Rebalancing | Self::Stopping => false,
         }
     }
 
@@ -60,7 +64,7 @@ impl Role {
     pub fn is_displaced(self) -> bool {
         match self {
             Self::Lost | Self::Returned => true,
-            Self::Replica | Self::Restored | Self::Rebalancing => false,
+            Self::Replica | Self::Restored | Self::Rebalancing | Self::Stopping => false,
         }
     }
 }
@@ -71,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_stored_role_is_read_back() {
-        for role in [Role::Lost, Role::Returned, Role::Restored, Role::Rebalancing] {
+        for role in [Role::Lost, Role::Returned, Role::Restored, Role::Rebalancing, Role::Stopping] {
             assert_eq!(Role::from_condition(!role.counts(), role.reason()), role);
         }
         assert_eq!(Role::from_field(None), Role::Replica);
