@@ -15,7 +15,7 @@
 //! 2. The rules that admission and the planners share, such as [`node`], [`network`], [`storage`] and [`auth`].
 //! 3. [`failover`]: when a machine counts as failed, and when its pods may be replaced or stopped.
 //! 4. [`admission`], the write path. It calls the [`Services`] of a master, and knows no controller.
-//! 5. The planners: [`scheduler`], [`autoscaler`], [`controllers`] and [`cloud`].
+//! 5. The planners: [`scheduler`], [`maintenance`], [`autoscaler`], [`controllers`] and [`cloud`].
 //! 6. What checks and explains them: [`invariants`], [`diagnosis`] and [`what_if`].
 //!
 //! **Invariant:** a controller's plan depends only on the state and its context. It stores whatever it must remember in
@@ -48,6 +48,7 @@ pub mod invariants;
 #[cfg(test)]
 #[path = "../../tests/support/budget.rs"]
 mod item_budget;
+pub mod maintenance;
 pub mod network;
 pub mod node;
 pub mod object;
@@ -60,6 +61,7 @@ pub mod storage;
 #[path = "../../tests/support/webhooks.rs"]
 mod test_webhooks;
 pub mod timers;
+mod vendors;
 pub mod what_if;
 
 // The test support files that other crates share refer to this crate by its name.

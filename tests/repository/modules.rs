@@ -8,7 +8,7 @@ const CONTROL: &[&[&str]] = &[
     // What every decision gets and returns.
     &["context", "timers", "object", "reconcile", "index_cache"],
     // The rules about pods, nodes, the network and volumes that admission and the planners share.
-    &["images", "node", "eviction", "pod_security", "network", "storage", "cloud_resources"],
+    &["images", "node", "eviction", "pod_security", "network", "storage", "vendors", "cloud_resources"],
     // Users, and the extensions and settings of the API.
     &["auth", "backend", "aggregation", "registry", "cluster_settings"],
     // The decisions about failed machines, which everything above carries out or explains.
@@ -16,7 +16,7 @@ const CONTROL: &[&[&str]] = &[
     // The write path, which knows no controller.
     &["admission"],
     // The planners.
-    &["scheduler", "autoscaler", "controllers", "cloud"],
+    &["scheduler", "maintenance", "autoscaler", "controllers", "cloud"],
     // What checks and explains them.
     &["invariants", "diagnosis", "what_if"],
 ];

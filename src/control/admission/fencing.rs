@@ -14,10 +14,11 @@ use state::resource::{
 };
 
 use super::{AdmissionError, AdmissionRequest, default_storage_class};
-use crate::failover::fence::{self, DriverVolume, Fence, LONGHORN_DRIVER, NoFence, UnfencedVolume, opt_in};
+use crate::failover::fence::{self, DriverVolume, Fence, NoFence, UnfencedVolume, opt_in};
 use crate::object::header::{ClaimHeader, VolumeHeader};
 use crate::object::{json, record, resource_of};
 use crate::storage;
+use crate::vendors::longhorn;
 
 const ANNOTATIONS: &str = "metadata.annotations";
 /// Maximum number of Nodes whose support for the NFS fence is checked for one request.
@@ -94,12 +95,13 @@ pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<Str
 }
 
 fn uses_longhorn(state: &State, namespace: &str, pod: &PodSpec, templates: &[Value]) -> bool {
-    let is_longhorn = |class: &str| storage::class_of(state, class).is_ok_and(|one| one.provisioner == LONGHORN_DRIVER);
+    let is_longhorn =
+        |class: &str| storage::class_of(state, class).is_ok_and(|one| one.provisioner == longhorn::DRIVER);
     let names = fence::writable_volumes(pod).into_iter().take(MAX_CHECKED_VOLUMES).filter_map(fence::claim_name);
     let mut claims = names.filter_map(|name| state.get(&storage::claim_key(namespace, name)));
     templates.iter().any(|claim| is_longhorn(storage_class(claim)))
         || claims.any(|claim| match storage::volume_of(claim).and_then(|volume| state.get(&volume)) {
-            Some(volume) => VolumeHeader::new(volume).driver() == LONGHORN_DRIVER,
+            Some(volume) => VolumeHeader::new(volume).driver() == longhorn::DRIVER,
             None => is_longhorn(ClaimHeader::new(claim).storage_class()),
         })
 }
@@ -189,7 +191,7 @@ fn class_warnings(state: &State, class: &Value, old: Option<&Value>, lease_secon
     };
     if let Some(obstacle) = obstacle {
         warnings.push(format!("{field}: pods will not fail over automatically, because such a volume {obstacle}"));
-    } else if class.provisioner == LONGHORN_DRIVER {
+    } else if class.provisioner == longhorn::DRIVER {
         warnings.extend(longhorn_warning(lease_seconds));
     }
     warnings

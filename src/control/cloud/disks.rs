@@ -340,7 +340,7 @@ impl DiskVolume<'_> {
     /// writes have reached the disk.
     fn mounted_on(&self) -> Option<&str> {
         let (key, node, is_responsive) = self.attached_node()?;
-        (is_responsive && super::drain::body_contains(node, &disk_in_use(&self.current.header.uid)))
+        (is_responsive && super::scale_down::body_contains(node, &disk_in_use(&self.current.header.uid)))
             .then_some(&key.name)
     }
 

@@ -12,7 +12,7 @@ use state::{Key, Record, State};
 
 use super::spec::NamespaceCloudResourceLimits;
 use super::{
-    COMPONENT, ObservedCloudState, annotations, digest, drain, has_finalizer, masters, nodes, read_or_warn, warn,
+    COMPONENT, ObservedCloudState, annotations, digest, has_finalizer, masters, nodes, read_or_warn, scale_down, warn,
 };
 use crate::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
 use crate::cloud_resources::model::{
@@ -247,7 +247,7 @@ fn targets(
 ) -> Vec<TargetInstance> {
     let is_local = wanted.listeners.iter().any(|listener| needs_local_pods(state, listener));
     let open = state.list(NODES, None).filter(|(_, node)| {
-        !node.header.labels.contains_key(EXCLUDED_LABEL) && (is_local || !drain::is_draining(node))
+        !node.header.labels.contains_key(EXCLUDED_LABEL) && (is_local || !scale_down::is_draining(node))
     });
     let targets = open.filter_map(|(key, node)| match observed.instance(&key.name) {
         Some(instance) => (!instance.stopping && !instance.address.is_empty()).then(|| instance.target()),

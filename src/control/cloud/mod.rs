@@ -15,11 +15,11 @@
 pub mod annotations;
 pub mod boot;
 mod disks;
-mod drain;
 mod load_balancers;
 pub mod masters;
 mod node_groups;
 mod nodes;
+mod scale_down;
 pub mod spec;
 mod status;
 #[cfg(test)]
@@ -169,7 +169,7 @@ pub const RECONCILERS: &[CloudReconciler] = &[
     masters::reconcile,
     node_groups::repair_pools,
     node_groups::scale_up,
-    drain::reconcile,
+    scale_down::reconcile,
     status::reconcile,
 ];
 

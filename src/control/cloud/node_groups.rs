@@ -2,7 +2,7 @@
 //!
 //! A node group consists of several instance pools in the cloud, one for each combination of zone, machine type, spot
 //! or on-demand, and user data. A pool therefore only changes in size, and the mix of zones and spot machines is
-//! decided here, in the same way for all providers. Scale-down is in `drain`.
+//! decided here, in the same way for all providers. Scale-down is in `scale_down`.
 //!
 //! **Invariant:** machines that are still being provisioned count as if they existed.
 
@@ -18,7 +18,7 @@ use state::{Key, Record, State};
 
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{
-    COMPONENT, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot, digest, drain, nodes, read_or_warn,
+    COMPONENT, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot, digest, nodes, read_or_warn, scale_down,
 };
 use crate::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
 use crate::cloud_resources::model::{
@@ -166,10 +166,10 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
         for instance in pool_state.instances.clone() {
             if boot::has_reported_status(state, &instance.name) {
                 let is_lost = |silence| {
-                    silence > UNRESPONSIVE_TIMEOUT && !drain::has_serving_pods(state, &instance.name, cx.now_ms())
+                    silence > UNRESPONSIVE_TIMEOUT && !scale_down::has_serving_pods(state, &instance.name, cx.now_ms())
                 };
                 if let Some(&silence) = observed.unresponsive_nodes.get(&instance.name)
-                    && !drain::has_local_volumes(state, &instance.name)
+                    && !scale_down::has_local_volumes(state, &instance.name)
                     && (instance.stopped || (repairs && is_lost(silence)))
                 {
                     pool_state.terminate_instance(instance);
@@ -178,7 +178,7 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
                 .instances
                 .get(&instance.name)
                 .is_some_and(|(_, since_ms)| observed.listed_ms - since_ms > JOIN_TIMEOUT_MS)
-                && !drain::has_local_volumes(state, &instance.name)
+                && !scale_down::has_local_volumes(state, &instance.name)
             {
                 pool_state.terminate_instance(instance);
                 let why = format!(
@@ -193,7 +193,7 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
         // A pool with unusable user data cannot grow; another pool replaces the machines that it loses.
         if spec.as_ref().is_some_and(|spec| !pool_state.can_join(&name, spec, observed)) {
             let is_new = |one: &&CloudInstance| {
-                !boot::has_reported_status(state, &one.name) && !drain::has_local_volumes(state, &one.name)
+                !boot::has_reported_status(state, &one.name) && !scale_down::has_local_volumes(state, &one.name)
             };
             pool_state.instances.clone().into_iter().filter(is_new).for_each(|one| pool_state.terminate_instance(one));
             pool_state.pool.size = pool_state.instances.len() as u32;
@@ -275,7 +275,7 @@ pub(super) fn scale_up(state: &State, observed: &ObservedCloudState, cx: &mut Re
 impl ScaleUpPlanner<'_> {
     /// Grows a node group to its minimum, and adds the replacement that an outdated node waits for.
     fn fill_group(&mut self, group: (&str, &NodeGroupSpec), cx: &ReconcileContext) {
-        let (needed, zone) = drain::awaited_replacement(self.state, &self.fleet, group.0).unwrap_or_default();
+        let (needed, zone) = scale_down::awaited_replacement(self.state, &self.fleet, group.0).unwrap_or_default();
         let current = |pool_state: &PoolState<'_>| {
             if pool_state.is_up_to_date(self.spec) { pool_state.pool.size } else { 0 }
         };

@@ -60,7 +60,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
         writes.extend(node.changed().and_then(|mut node| write::update_spec(key, current, &mut node, cx)));
         if instance.stopping {
             // Ignore disruption budgets, because they cannot keep a stopping machine running.
-            for (key, pod) in super::drain::evictable_pods(state, &key.name) {
+            for (key, pod) in super::scale_down::evictable_pods(state, &key.name) {
                 writes.extend(write::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx)));
             }
         }

@@ -12,19 +12,19 @@
 //! **Invariant:** a binding has a precondition on the pod revision that was scheduled, and a pass accounts for its own
 //! bindings, so no pass overcommits a node.
 
-mod cache;
-mod deschedule;
+pub(crate) mod better_node;
+pub(crate) mod cache;
 mod estimate;
 mod explain;
 mod fair_queue;
 mod filters;
 mod images;
 mod message;
-mod node;
-mod pod;
+pub(crate) mod node;
+pub(crate) mod pod;
 mod preemption;
 mod queue;
-mod scores;
+pub(crate) mod scores;
 mod simulation;
 #[cfg(test)]
 mod tests;
@@ -50,7 +50,6 @@ use crate::object::header::PodHeader;
 use crate::object::{budget, pod_edit, quarantine, query, record, write};
 use crate::{ReconcileContext, WriteBatch, eviction, storage};
 use cache::{EquallyPreferredNodes, SchedulerCache};
-pub use deschedule::{drain, rebalance};
 use explain::UnschedulableSummary;
 pub use explain::{SchedulingExplanation, explain};
 pub(crate) use message::UnschedulableMessage;
@@ -69,7 +68,7 @@ pub(crate) use workload::WorkloadView;
 const MAX_PODS_PER_PASS: usize = 1000;
 /// Maximum total `attempt_cost` that one namespace may use in a pass, so that pods that arrive in the meantime are not
 /// starved.
-const MAX_PASS_COST: u64 = 8 << 20;
+pub(crate) const MAX_PASS_COST: u64 = 8 << 20;
 /// The cost of a scheduling attempt in addition to the pod's bytes.
 const BASE_ATTEMPT_COST: u64 = 2 << 10;
 /// Maximum number of pods per scheduling pass that get an Event, which costs as much as the binding.
@@ -77,9 +76,9 @@ const MAX_EVENTS_PER_PASS: usize = 100;
 /// Maximum number of feasible nodes that are scored for one pod. The search for the next pod continues after them.
 const MAX_NODES_TO_SCORE: usize = 100;
 /// The type of the pod condition that reports the result of scheduling.
-const POD_SCHEDULED: &str = "PodScheduled";
+pub(crate) const POD_SCHEDULED: &str = "PodScheduled";
 /// The reason of that condition if no node can take the pod.
-const UNSCHEDULABLE_REASON: &str = "Unschedulable";
+pub(crate) const UNSCHEDULABLE_REASON: &str = "Unschedulable";
 
 /// The pod of one scheduling attempt.
 struct Attempt<'a> {
@@ -153,7 +152,7 @@ fn is_relevant(ChangeEvent { key, old, new, .. }: &ChangeEvent) -> bool {
 /// equally well, only more slowly.
 #[derive(Debug, Default)]
 pub struct Scheduler {
-    cache: SchedulerCache,
+    pub(crate) cache: SchedulerCache,
     queue: SchedulingQueue,
     revision: Option<Revision>,
     /// Number of deleted nodes, whose slots in the cache stay unused until it is rebuilt.
@@ -164,21 +163,21 @@ pub struct Scheduler {
     reservations: BTreeMap<Key, usize>,
     /// Whether the last pass ended before it had tried every pod in the active queue.
     has_backlog: bool,
-    progress: SchedulerPanicTracker,
+    pub(crate) progress: SchedulerPanicTracker,
     images: images::ImageQueue,
 }
 
 /// Lets the caller contain a panic: it learns which object was being processed, and starts a scheduler that excludes
 /// it.
 #[derive(Debug, Default)]
-struct SchedulerPanicTracker {
-    current: Option<Key>,
+pub(crate) struct SchedulerPanicTracker {
+    pub(crate) current: Option<Key>,
     excluded: BTreeSet<Key>,
 }
 
 impl SchedulerPanicTracker {
     /// Notes that this object is processed next. Returns false if it is excluded.
-    fn enter(&mut self, key: &Key) -> bool {
+    pub(crate) fn enter(&mut self, key: &Key) -> bool {
         self.current = Some(key.clone());
         !self.excluded.contains(key)
     }
@@ -196,7 +195,7 @@ fn is_stand_in(state: &State, pod: &PodBeingScheduled<'_>, current: &Record) -> 
 }
 
 /// An estimate of the work of one scheduling attempt, which grows with the bytes of the pod and its claims.
-fn attempt_cost(state: &State, key: &Key) -> u64 {
+pub(crate) fn attempt_cost(state: &State, key: &Key) -> u64 {
     let Some(pod) = state.get(key) else { return 0 };
     let claims = storage::claims_of(&key.namespace, pod).take(MAX_CLAIMS).filter_map(|claim| state.get(&claim));
     BASE_ATTEMPT_COST + pod.stored_bytes() + claims.map(|claim| claim.stored_bytes()).sum::<u64>()
@@ -328,7 +327,7 @@ impl Scheduler {
 
     /// Updates the cache and queue to the given state: from its events if they are still in the history, otherwise by
     /// rebuilding.
-    fn sync_cache(&mut self, state: &State) {
+    pub(crate) fn sync_cache(&mut self, state: &State) {
         let known = self
             .revision
             .filter(|revision| *revision <= state.revision() && self.deleted_nodes <= self.cache.nodes.len() / 2);
@@ -631,7 +630,7 @@ impl Scheduler {
 
     /// Returns feasible nodes for a pod, the most preferred first. The number is limited, unless the pod is bin-packed
     /// or has a positive affinity that few nodes may satisfy. Last choices are returned only if no other node fits.
-    fn find_feasible_nodes(&mut self, pod: &PodBeingScheduled<'_>) -> Vec<FeasibleNode> {
+    pub(crate) fn find_feasible_nodes(&mut self, pod: &PodBeingScheduled<'_>) -> Vec<FeasibleNode> {
         let searches_all =
             pod.profile.bin_packs || pod.inter_pod.preferred_affinity.iter().any(|(_, worth)| *worth > 0);
         self.with_candidates(pod, |cluster, tiers| {

@@ -3,7 +3,7 @@
 use base::task;
 use control::WriteBatch;
 use control::admission::{self, WriteBatchAuthor};
-use control::scheduler::rebalance::{self, Entry, Outcome, Scope};
+use control::maintenance::rebalance::{self, Entry, Outcome, Scope};
 use replica::Replica;
 use rpc::pb::{self, rebalance_entry};
 use state::{Key, State};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use base::task;
-use control::scheduler::rebalance::{self, Concentration};
+use control::maintenance::rebalance::{self, Concentration};
 use problem::{Code, Problem};
 use state::State;
 use tokio::sync::Mutex;

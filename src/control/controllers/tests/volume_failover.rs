@@ -518,7 +518,7 @@ fn nfs_version_3_has_a_fence_only_without_locks_on_the_server() {
 
 #[test]
 fn a_lease_that_outlasts_the_replica_timeout_of_longhorn_is_warned_of() {
-    let longhorn = fence::LONGHORN_DRIVER;
+    let longhorn = crate::vendors::longhorn::DRIVER;
     for (driver, seconds, is_warned) in [(longhorn, 7, false), (longhorn, 8, true), (DRIVER, 8, false)] {
         let (mut cluster, _) = Cluster::with_writer("statefulsets", csi_source(driver), RWO);
         let annotations = json!({"hactl.io/grant-seconds": format!("{seconds}")});

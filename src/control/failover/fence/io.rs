@@ -31,9 +31,7 @@ use crate::object::header::{AttachmentHeader, ClaimHeader, CsiDriverHeader, Volu
 use crate::object::record;
 use crate::storage;
 use crate::storage::csi::{self, CsiVolume};
-
-/// The name of Longhorn's CSI driver.
-pub(crate) const LONGHORN_DRIVER: &str = "driver.longhorn.io";
+use crate::vendors::longhorn;
 
 /// What keeps a failed node from writing to a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,8 +153,8 @@ fn infer_fence(volume: DriverVolume<'_>, requires_attach: bool) -> Result<Fence,
         DOCKER_DRIVER => Err(NoFence::NotAttached(driver.into())),
         "nfs.csi.k8s.io" => Ok(Fence::Node),
         // Longhorn serves shared volumes over NFS, except for the block devices of migrating virtual machines.
-        LONGHORN_DRIVER if volume.attribute("migratable") == "true" => Err(NoFence::NotEnforced(driver.into())),
-        LONGHORN_DRIVER if is_multi_node || volume.attribute("share") == "true" => Ok(Fence::Node),
+        longhorn::DRIVER if volume.attribute("migratable") == "true" => Err(NoFence::NotEnforced(driver.into())),
+        longhorn::DRIVER if is_multi_node || volume.attribute("share") == "true" => Ok(Fence::Node),
         // Rook prefixes the names of ceph-csi, which blocklists a node on a detach only if it is out of service. But it
         // maps no image that a live client watches, and breaking the exclusive lock of a silent one blocklists it.
         _ if driver.ends_with("rbd.csi.ceph.com") => {

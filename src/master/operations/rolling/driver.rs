@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::cluster_settings;
+use control::maintenance::drain::Progress;
 use control::object::event::{EventSpec, EventType, record_event};
-use control::scheduler::drain::Progress;
 use replica::Term;
 use rpc::machine::{MachineAgent, MachineError};
 use rpc::pb;

@@ -12,8 +12,8 @@
 use std::time::Duration;
 
 use control::ReconcileContext;
-use control::scheduler::drain::{self, Progress};
-use control::scheduler::rebalance::{self, Outcome};
+use control::maintenance::drain::{self, Progress};
+use control::maintenance::rebalance::{self, Outcome};
 use state::State;
 
 use super::decide::{Decision, Step, watched};

@@ -7,7 +7,7 @@ use state::{Key, Record, Resource, State};
 
 use super::Move;
 use super::obstacle::Obstacle;
-use super::workload::{Workload, active_pods, public_key};
+use crate::maintenance::workload::{Workload, active_pods, public_key};
 use crate::object::header::NodeHeader;
 use crate::scheduler::{MAX_PASS_COST, Scheduler};
 use crate::{ReconcileContext, WriteBatch, storage};

@@ -3,11 +3,12 @@
 
 use state::{Key, Record, Resource, State};
 
-use crate::failover::fence::LONGHORN_DRIVER;
 use crate::object::{json, record};
 use crate::storage;
 use crate::storage::csi::CsiVolume;
 
+/// The name of Longhorn's CSI driver.
+pub const DRIVER: &str = "driver.longhorn.io";
 /// The controllers of the pods in which the engines of a node's volumes run.
 pub const INSTANCE_MANAGERS: Resource<'static> = Resource::new("longhorn.io", "instancemanagers");
 /// The records of processes and data that belong to no volume any more. Deleting one removes what it names.
@@ -30,6 +31,6 @@ pub fn needs_local_engine(state: &State, key: &Key, pod: &Record) -> bool {
     let volumes = storage::claims_of(&key.namespace, pod).filter_map(|claim| storage::volume_of(state.get(&claim)?));
     volumes.filter_map(|volume| state.get(&volume)).any(|volume| {
         let Ok(Some(volume)) = CsiVolume::from_record(volume) else { return false };
-        volume.driver == LONGHORN_DRIVER && !volume.allows_multi_attach
+        volume.driver == DRIVER && !volume.allows_multi_attach
     })
 }

@@ -12,6 +12,8 @@
 //! **Invariant:** a pod that serves stops only within its PodDisruptionBudget, and not while another replica is
 //! recovering. That includes the pods that stop with the machine.
 
+mod baseline;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -23,16 +25,16 @@ use objects::typed::{self, DecodeError, TypedApiObject};
 use state::resource::{DAEMON_SETS, JOBS};
 use state::{Key, Record, Resource, State};
 
-use super::baseline::{Baseline, pods_on};
-use super::obstacle::Obstacle;
+use self::baseline::{Baseline, pods_on};
+use super::moves::{Move, Obstacle, evict, has_elapsed};
 use super::workload::Workload;
-use super::{Move, evict, has_elapsed, longhorn};
 use crate::failover::replica;
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, query, record, write};
 use crate::scheduler::pod::PodBeingScheduled;
 use crate::scheduler::{POD_SCHEDULED, Scheduler, scores};
+use crate::vendors::longhorn;
 use crate::{ReconcileContext, WriteBatch, eviction, storage};
 
 /// Time in milliseconds for which a drain waits for a staying pod to finish, or for all successors of pods with claims.

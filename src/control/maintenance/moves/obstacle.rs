@@ -3,14 +3,14 @@
 use state::State;
 use state::resource::PODS;
 
-use super::workload::{HEADER_COST, is_stopping};
 use super::{MAX_MOVES, Move};
 use crate::context::QuotaMessage;
 use crate::eviction;
+use crate::maintenance::workload::{HEADER_COST, is_stopping};
 use crate::scheduler::Scheduler;
 
 /// Why a move cannot start.
-pub(super) enum Obstacle {
+pub(in crate::maintenance) enum Obstacle {
     /// Other moves must end, or pods must stop, first.
     Busy,
     /// The move would be given up, for this reason.
@@ -19,7 +19,7 @@ pub(super) enum Obstacle {
 
 impl Scheduler {
     /// Returns what keeps a pod that can overlap with its replacement from moving now.
-    pub(super) fn obstacle(&mut self, state: &State, planned: &Move<'_>) -> Option<Obstacle> {
+    pub(in crate::maintenance) fn obstacle(&mut self, state: &State, planned: &Move<'_>) -> Option<Obstacle> {
         let namespace = planned.key.namespace.as_str();
         // A quota may have room for just one extra pod. The slow moves of one namespace must not block all others.
         let limit = if state.namespace_quotas(namespace).next().is_some() { 1 } else { MAX_MOVES / 2 };

@@ -12,15 +12,9 @@
 //! **Invariant:** one pod of a controller moves at a time, and only if all of that controller's pods are ready. It is
 //! evicted only for a strictly better node, so that moves end, and only within its PodDisruptionBudget.
 
-mod baseline;
-pub mod drain;
 mod finish;
-mod longhorn;
 mod obstacle;
 pub mod rebalance;
-#[cfg(test)]
-mod tests;
-mod workload;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -31,25 +25,22 @@ use objects::kinds::annotations::DESCHEDULE;
 use objects::{meta, typed};
 use state::{Key, Record, State};
 
-use self::obstacle::Obstacle;
-use self::workload::{Workload, public_key};
-use super::cache::SchedulerCache;
-use super::node::PodInfo;
-use super::pod::PodBeingScheduled;
-use super::scores::{self, FeasibleNode, NodePreferenceScore};
-use super::{MAX_PASS_COST, Scheduler, attempt_cost, filters};
+pub(super) use self::obstacle::Obstacle;
+use super::workload::{Workload, public_key};
 use crate::failover::gate;
 use crate::failover::replica::{self, Mark};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, event, json, quarantine, query, record, write};
+use crate::scheduler::better_node::MAX_MOVES;
+use crate::scheduler::node::PodInfo;
+use crate::scheduler::pod::PodBeingScheduled;
+use crate::scheduler::{MAX_PASS_COST, Scheduler, attempt_cost};
 use crate::{ReconcileContext, WriteBatch, eviction, storage, timers};
 
 /// The source of the descheduler's Events.
 const COMPONENT: &str = "default-scheduler";
 /// Maximum number of pods whose workloads one round examines. Each round starts at a random node.
 const MAX_PODS_EXAMINED: usize = 500;
-/// Maximum number of moves in flight in the cluster.
-const MAX_MOVES: usize = 10;
 /// Time for which a node must have been Ready before pods move to it automatically.
 const MIN_NODE_READY_MS: i64 = 60_000;
 /// Time after a failed move in which no pod of that workload moves automatically.
@@ -60,16 +51,16 @@ const NODE_FAILED: &str = "NodeFailed";
 const FAILED_REBALANCE: &str = "FailedRebalance";
 
 /// A pod that is better off on another node.
-struct Move<'a> {
-    key: &'a Key,
-    current: &'a Record,
-    info: Arc<PodInfo>,
+pub(super) struct Move<'a> {
+    pub key: &'a Key,
+    pub current: &'a Record,
+    pub info: Arc<PodInfo>,
     /// The cache index of the pod's node.
-    from: usize,
+    pub from: usize,
     /// The cache index of the node that the scheduler is expected to choose for the replacement.
-    to: usize,
+    pub to: usize,
     /// Whether the replacement can start before the pod stops.
-    can_overlap: bool,
+    pub can_overlap: bool,
 }
 
 impl Scheduler {
@@ -145,7 +136,7 @@ impl Scheduler {
     }
 
     /// Returns the write that marks the pod. Until the round ends, the cache counts the move and the replacement.
-    fn start_move(
+    pub(super) fn start_move(
         &mut self,
         state: &State,
         workload: &Workload<'_>,
@@ -218,105 +209,6 @@ impl Scheduler {
         let info = Arc::new(PodInfo::from_record(key, current));
         PodBeingScheduled::read(state, &mut self.cache, info, current, &object).ok()
     }
-
-    /// Returns the node that the scheduler would choose for the pod's replacement, if it is better than `from`.
-    fn find_better_node(&mut self, pod: &PodBeingScheduled<'_>, from: usize, can_overlap: bool) -> Option<usize> {
-        let best = if can_overlap {
-            self.best_node(pod, Some((from, pod.info.clone())))
-        } else {
-            self.cache.count(from, &pod.info, -1);
-            let best = self.best_node(pod, None);
-            self.cache.count(from, &pod.info, 1);
-            best
-        };
-        best.filter(|to| self.is_better(pod, from, *to))
-    }
-
-    /// Returns the moving pod of the same controller, with the index of its node.
-    pub(super) fn moving_replica(&self, pod: &PodBeingScheduled<'_>) -> Option<(usize, Arc<PodInfo>)> {
-        let owner = pod.info.owner?;
-        self.cache.moving.values().take(MAX_MOVES).find(|(_, moving)| moving.owner == Some(owner)).cloned()
-    }
-
-    /// Returns the feasible node with the highest score. With the default profile, the replacement of a moving pod
-    /// prefers the nodes that are better than that pod's, so that images and free resources cannot undo the move.
-    pub(super) fn best_node(
-        &mut self,
-        pod: &PodBeingScheduled<'_>,
-        replaced: Option<(usize, Arc<PodInfo>)>,
-    ) -> Option<usize> {
-        let fits = self.find_feasible_nodes(pod);
-        let better = match replaced {
-            Some((from, old)) if pod.profile.name == scores::PROFILES[0].name => {
-                self.better_nodes(pod, &old, from, &fits)
-            }
-            _ => Vec::new(),
-        };
-
-        let candidates = if better.is_empty() { fits } else { better };
-        scores::best(pod, &self.cache, &candidates)
-    }
-
-    fn is_better(&mut self, pod: &PodBeingScheduled<'_>, from: usize, to: usize) -> bool {
-        let preference = NodePreferenceScore::compute(&pod.spec, &self.cache.nodes[to]);
-        !self.better_nodes(pod, &pod.info, from, &[FeasibleNode { node: to, preference }]).is_empty()
-    }
-
-    /// Returns the candidates that suit a pod better than `from`, on which the cache counts it as `old`. More free
-    /// resources are not enough, because they change constantly. Without the annotation, the replicas must also spread.
-    fn better_nodes(
-        &mut self,
-        pod: &PodBeingScheduled<'_>,
-        old: &PodInfo,
-        from: usize,
-        candidates: &[FeasibleNode],
-    ) -> Vec<FeasibleNode> {
-        self.cache.count(from, old, -1);
-        let cluster = &self.cache;
-        let fits = |node: usize| filters::all_failures(pod, cluster, node).next().is_none();
-        let rank = |fit: FeasibleNode| Rank {
-            preference: fit.preference,
-            affinity: scores::inter_pod_affinity(pod, cluster, fit),
-            spread: [scores::topology_spread(pod, cluster, fit), node_spread(pod, cluster, fit)],
-        };
-
-        let preference = NodePreferenceScore::compute(&pod.spec, &cluster.nodes[from]);
-        let here = rank(FeasibleNode { node: from, preference });
-        let must_leave = old.deschedule && !fits(from);
-        let is_gain = |there: Rank| {
-            let spreads = there.spread > here.spread && !pod.profile.bin_packs;
-            must_leave || (there > here && (old.deschedule || spreads))
-        };
-        let better = candidates
-            .iter()
-            .copied()
-            .filter(|fit| fit.preference.is_sound && is_gain(rank(*fit)) && fits(fit.node))
-            .collect();
-        self.cache.count(from, old, 1);
-        better
-    }
-}
-
-/// The scores of a node that do not depend on its load, the most important first. Higher is better.
-#[derive(PartialEq, PartialOrd)]
-struct Rank {
-    preference: NodePreferenceScore,
-    affinity: i64,
-    /// The spread over topology domains, and over nodes.
-    spread: [i64; 2],
-}
-
-/// Scores a node higher if it has fewer replicas. Unlike in the scheduler, this also applies to a pod with soft spread
-/// constraints, because they may be satisfied on one node, as in a cluster without zones.
-fn node_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fit: FeasibleNode) -> i64 {
-    // An annotated pod may be evicted first, and then only the scheduler's own scores place its replacement.
-    if pod.info.deschedule {
-        return scores::owner_spread(pod, cluster, fit);
-    }
-
-    let owners = &cluster.nodes[fit.node].requested.owners;
-    let replicas = pod.info.owner.and_then(|owner| owners.get(&owner));
-    -replicas.copied().unwrap_or(0)
 }
 
 /// Returns the Event that tells the workload's owner why a pod does not move, or `None` if it exists.
@@ -331,12 +223,18 @@ fn warn_of_failure(
     event::warn_once(state, &subject, (COMPONENT, FAILED_REBALANCE), message, cx)
 }
 
-fn has_elapsed(since_ms: i64, delay_ms: i64, cx: &ReconcileContext) -> bool {
+pub(super) fn has_elapsed(since_ms: i64, delay_ms: i64, cx: &ReconcileContext) -> bool {
     delay_ms == 0 || timers::delay_end_ms(since_ms, delay_ms, cx.now_ms()) <= cx.now_ms()
 }
 
 /// Returns the eviction of a pod, or `None` while its PodDisruptionBudget forbids it. `reason` ends the Event.
-fn evict(state: &State, key: &Key, current: &Record, reason: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
+pub(super) fn evict(
+    state: &State,
+    key: &Key,
+    current: &Record,
+    reason: &str,
+    cx: &mut ReconcileContext,
+) -> Option<WriteBatch> {
     let charge = eviction::decrement_budget(state, key, current, cx).ok()?;
     let evicted = write::delete_with(key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
 

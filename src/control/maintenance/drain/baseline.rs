@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use state::resource::CSI_NODES;
 use state::{Key, Record, Revision, State};
 
-use super::workload::active_pods;
 use crate::eviction;
+use crate::maintenance::workload::active_pods;
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{query, record};

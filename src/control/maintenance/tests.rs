@@ -9,12 +9,12 @@ use state::resource::{
 };
 use state::{Key, State};
 
+use super::drain;
 use super::rebalance::{self, Outcome, Scope};
-use super::{drain, longhorn};
-use crate::failover::fence::LONGHORN_DRIVER;
 use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
 use crate::object::json;
 use crate::scheduler::Scheduler;
+use crate::vendors::longhorn;
 use crate::{ReconcileContext, WriteBatch};
 
 /// Returns a cluster in which the Deployment runs on the node `a`, and `b` and `c` are empty.
@@ -647,11 +647,11 @@ fn a_budget_that_longhorn_will_never_lift_fails_the_forecast_with_its_cause() {
     let engine = |manager| Some(("engine-instance", manager));
     // An Orphan, the driver of the database's volume, whether the database has local data too, and the error.
     for (orphan, driver, has_local_data, error) in [
-        (None, LONGHORN_DRIVER, false, None),
-        (engine("web"), LONGHORN_DRIVER, false, Some("`kubectl delete orphans.longhorn.io old -n default`")),
-        (engine("elsewhere"), LONGHORN_DRIVER, false, None),
-        (Some(("replica-instance", "web")), LONGHORN_DRIVER, false, None),
-        (None, LONGHORN_DRIVER, true, Some("for the volume of pod default/db-")),
+        (None, longhorn::DRIVER, false, None),
+        (engine("web"), longhorn::DRIVER, false, Some("`kubectl delete orphans.longhorn.io old -n default`")),
+        (engine("elsewhere"), longhorn::DRIVER, false, None),
+        (Some(("replica-instance", "web")), longhorn::DRIVER, false, None),
+        (None, longhorn::DRIVER, true, Some("for the volume of pod default/db-")),
         (None, "csi.example.com", true, None),
     ] {
         let (mut world, _) = with_instance_manager();

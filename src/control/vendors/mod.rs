@@ -1,0 +1,3 @@
+//! What hactl knows of other projects' software.
+
+pub(crate) mod longhorn;
