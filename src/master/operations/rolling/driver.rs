@@ -222,7 +222,7 @@ impl RollingDriver {
                 return Some(POLL_INTERVAL);
             }
             Step::Wait(condition) => {
-                let header = OperationHeader { waiting_for: record::bounded(&condition), ..upgrade.header.clone() };
+                let header = OperationHeader { waiting_for: record::bounded(&condition), ..operation.header.clone() };
                 if header != operation.header && self.written_at.elapsed() >= CONDITION_INTERVAL {
                     self.write(state, &header, &[]).await;
                 }

@@ -13,7 +13,7 @@ use replica::Replica;
 use state::{Command, RaiseVersionOp, StoreTransactionOp, op};
 
 use super::LiveCluster;
-use crate::storage::{records, upgrade};
+use crate::storage::{records, rolling};
 
 /// Delay before the leader checks the state version again after an attempt to raise it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ impl StateVersionUpgrader {
     async fn reconcile(&self) -> Duration {
         let state = self.replica.local_state();
         let current = state.version();
-        if current >= self.newest || upgrade::holds_state_version(&state) {
+        if current >= self.newest || rolling::holds_state_version(&state) {
             return IDLE_INTERVAL;
         }
         let Some(target) = common_version(&(self.query_members)().await, self.newest)
@@ -63,7 +63,7 @@ impl StateVersionUpgrader {
         };
         let command = Command {
             // An upgrade that has started meanwhile was checked against the current version.
-            preconditions: vec![upgrade::unchanged(&state)],
+            preconditions: vec![rolling::unchanged(&state)],
             ops: vec![StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version: target })) }],
             time_ms: (self.now)().as_millisecond(),
             ..Command::default()
