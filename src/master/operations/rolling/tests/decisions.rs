@@ -220,6 +220,10 @@ fn records_of_other_builds_are_read_and_their_fields_are_kept() {
     });
     let machine: MachineRecord = serde_json::from_value(stored.clone()).expect("parses");
     assert_eq!(serde_json::to_value(machine.with_state(Done, "")).expect("JSON"), stored);
+    for (state, stored) in [(MachineState::Preparing, json!("Draining")), (Done, json!("Upgraded"))] {
+        assert_eq!(serde_json::to_value(state).expect("JSON"), stored);
+        assert_eq!(serde_json::from_value::<MachineState>(stored).expect("parses"), state);
+    }
 }
 
 #[test]
