@@ -14,10 +14,10 @@
 //! | [`fence`] | What keeps two pods from writing to the same data? |
 //! | [`outage`] | What do `hactl why` and the status say? It decides nothing. |
 //!
-//! Three principles explain the rules. Reversible steps are quick: traffic moves and stand-ins start within seconds.
+//! Four principles explain the rules. Reversible steps are quick: traffic moves and stand-ins start within seconds.
 //! Irreversible steps wait: a pod is evicted no sooner than Kubernetes would evict it, unless its author has chosen a
-//! shorter toleration or a fencing lease. And silence proves nothing, because the machine may run on behind a broken
-//! cable.
+//! shorter toleration or a fencing lease. Silence proves nothing, because the machine may run on behind a broken
+//! cable. And a spec does not show whether a program keeps state, so only its owner can allow a second copy.
 //!
 //! | Term | Meaning |
 //! |---|---|
@@ -48,14 +48,15 @@
 //!
 //! # A pod
 //!
-//! Its [`Role`](replica::Role) is stored in a condition. Only a pod that can overlap with a copy gets a stand-in,
-//! which its ReplicaSet creates as an ordinary replica. Every other pod stays a `Replica` until it is evicted.
+//! Its [`Role`](replica::Role) is stored in a condition. Only a pod whose owner has declared that safe gets a
+//! stand-in (`replica/overlap.rs`), which its ReplicaSet creates as an ordinary replica. Every other pod stays a
+//! `Replica` until it is evicted.
 //!
 //! ```text
 //!             after 10 s             its node is Ready again           it serves; the stand-in is deleted
 //! Replica ────────────────▶ Lost ───────────────────────────▶ Returned ──────────────────────────────────▶ Restored
 //!    │                       │                                   │
-//!    │ after 350 s           │ after 350 s, or as on the right   │ it has no local data, its stand-in serves, and
+//!    │ after 350 s           │ after 350 s, or as on the right   │ its stand-in serves, and
 //!    ▼                       ▼                                   ▼ its node is unsteady or it is not Ready in 300 s
 //!    └───────────────────────┴────────── Terminating ────────────┘
 //!                                             │ it is known to have stopped (see `fence`)
@@ -76,8 +77,9 @@
 //! | removed | its Node is out of service or deleted | `replica/status.rs` | `node/node_lifecycle.rs` |
 //! | removed | its fencing lease has expired | `fence/lease.rs` | the leader's loop, or `node/fencing.rs` |
 //!
-//! In a cloud, `cloud/nodes.rs` also acts on the provider's word. It evicts the pods of an instance that is stopping,
-//! and deletes the Node of one that is gone.
+//! In a cloud, `cloud/nodes.rs` also acts on the provider's word. It evicts the pods without local data of an instance
+//! that is stopping, and deletes the Node of one that is gone. `cloud/node_groups.rs` terminates a machine that is
+//! stopped, or silent for [`timing::MACHINE_TIMEOUT`], if [`maintenance`](crate::maintenance) would remove it.
 //!
 //! # Adding a rule
 //!
@@ -89,7 +91,7 @@
 //! |---|---|---|
 //! | when a pod gets a stand-in or is evicted | `replica/fate.rs` | `replica/facts.rs` |
 //! | which of two pods stays | `replica/survivor.rs` | `replica/facts.rs` |
-//! | which pods get no stand-in; they are still replaced after their eviction | `replica/overlap.rs` | the same file |
+//! | which pods may overlap; the others are replaced after their eviction | `replica/overlap.rs` | the same file |
 //! | which pods must never run twice | `fence/opt_in.rs`, for pods and for workloads | the same file |
 //! | how much of the cluster is disrupted at once | `gate/rules.rs` | `gate/release.rs` |
 //! | when a machine has failed or is degraded | see [`health`] | |

@@ -525,8 +525,8 @@ fn evictions_stop_while_most_of_the_cluster_is_silent_and_then_go_node_by_node()
     let back = Key::node("a3");
     world.put(&with(world.object(&back), "status", node("a3")["status"].take()), &back);
     world.settle();
-    for left in ["a2 a3 a4 b1", "a3 a4 b1"] {
-        world.advance(Duration::from_secs(11));
+    for (seconds, left) in [(56, "a2 a3 a4 b1"), (11, "a3 a4 b1")] {
+        world.advance(Duration::from_secs(seconds));
         assert_eq!(names(&world, PODS), left);
     }
 }

@@ -2,7 +2,7 @@
 //! a Node or one of their pods is not Ready, which costs more than a short absence does.
 //!
 //! On a node with such a system, the Ready condition first keeps the status `True`, with the reason `NodeStatusLate`.
-//! Meanwhile the pods that hold data stay Ready, and their tolerations do not count.
+//! Meanwhile the pods that hold data stay Ready.
 //!
 //! **Invariant:** hactl treats such a Node as Unknown, so stand-ins and fencing leases are not delayed.
 
@@ -37,7 +37,7 @@ struct CsiNodeDriver {
 }
 
 /// Returns whether a node runs a storage system: a CSI driver, or an operator's pod with a claim, such as a database.
-pub(crate) fn applies_to(state: &State, node: &str) -> bool {
+pub(super) fn applies_to(state: &State, node: &str) -> bool {
     let mut pods = state.on_node(node).filter_map(|pod| state.get(pod));
     has_driver(state, node) || pods.any(|pod| has_claim(pod) && query::has_operator(state, pod))
 }

@@ -15,7 +15,7 @@ use crate::failover::clock::Clock;
 use crate::failover::fence::lease;
 use crate::failover::gate::{self, Release};
 use crate::failover::health::evidence::{Evidence, RemoteProbe};
-use crate::failover::health::{self, Verdict, storage_grace, taints};
+use crate::failover::health::{self, Verdict, taints};
 use crate::failover::timing::{self, OVERLAP_POLL, Timing};
 use crate::network::backends;
 use crate::node::placement;
@@ -70,7 +70,6 @@ pub(crate) struct TaintedNode<'a> {
 struct Failure<'a> {
     taint: &'a Taint,
     facts: NodeFacts,
-    has_storage_system: bool,
 }
 
 impl<'a> TaintedNode<'a> {
@@ -87,8 +86,7 @@ impl<'a> TaintedNode<'a> {
             let stored_ms = typed::time_ms(&taint.time_added).unwrap_or(timers.now_ms());
             if taints::is_failure(taint) {
                 let facts = node.facts(taint, stored_ms, timers)?;
-                let has_storage_system = storage_grace::applies_to(state, name);
-                node.failure = Some(Failure { taint, facts, has_storage_system });
+                node.failure = Some(Failure { taint, facts });
             } else {
                 node.orders.push((taint, timers.corrected_ms(&record.header.uid, stored_ms)));
             }
@@ -143,7 +141,7 @@ impl<'a> TaintedNode<'a> {
 
     /// Returns what the node's failure means for one of its pods, or `None` unless it has failed and is released.
     fn fate(&self, pod: &TaintedPod<'_>, timers: &mut Timers) -> Option<Fate> {
-        let Failure { taint, facts: node, has_storage_system } = self.failure.as_ref()?;
+        let Failure { taint, facts: node } = self.failure.as_ref()?;
         let header = PodHeader::new(pod.record);
         let mobility = self.mobility(pod);
         let idle = match mobility {
@@ -151,10 +149,6 @@ impl<'a> TaintedNode<'a> {
             Mobility::Sequential | Mobility::Overlapping => self.idle(pod),
         };
         let toleration = self.toleration(pod, taint);
-        // This decodes the pod, which a failover cannot afford for every pod at every event.
-        let has_storage_grace = *has_storage_system
-            && matches!(toleration, Toleration::Own(_))
-            && storage_grace::covers(self.state, pod.key, pod.record);
         let no_schedule = Taint { effect: "NoSchedule".into(), ..(*taint).clone() };
 
         let facts = PodFacts {
@@ -163,7 +157,6 @@ impl<'a> TaintedNode<'a> {
             mobility,
             idle: idle.map(|idle| (idle, not_ready_since_ms(pod, timers))),
             has_controller: query::controller_of(pod.record).is_some(),
-            has_storage_grace,
             needs_stand_in: header.role() != Role::Lost && !header.is_ready(),
             accepts_failed_node: taints::toleration(&pod.spec, &no_schedule).is_none(),
         };

@@ -20,11 +20,10 @@
 //!
 //! 1. Both wait until the pod is known not to serve: see [`earliest_ms`]. A pod with a fencing lease and the stand-in
 //!    for a shutdown do not.
-//! 2. While the kubelet is silent, as on a machine that is Silent or has lost power, 300 s or more begin 45 s later,
-//!    when Kubernetes would have tainted the node. **That makes 350 s after a power cut.** The same holds for a short
-//!    own toleration of a pod that holds data on a node with a storage system, unless one of the first four rows
-//!    applies. Such a time does not end until this leader has watched the silence for 50 s. The 45 s
-//!    count once, also where the table has them.
+//! 2. While the kubelet is silent, as on a machine that is Silent or has lost power, a toleration begins 45 s later,
+//!    when Kubernetes would have tainted the node. **That makes 350 s after a power cut.** It does not end until this
+//!    leader has watched the silence for 50 s. The first four rows are exempt, and the 45 s count once, also where
+//!    the table has them.
 //! 3. While the gate has halted evictions, only stand-ins start. If the leader doubts its own view, they also wait
 //!    50 s for the node to count as Down (`health/doubt.rs`).
 //!
@@ -72,9 +71,6 @@ pub(crate) struct PodFacts {
     /// Why the pod itself is known not to serve, and since when this leader knows that.
     pub idle: Option<(Idle, i64)>,
     pub has_controller: bool,
-    /// Whether the pod has an own toleration, and holds data on a node with a storage system. See
-    /// `health::storage_grace`.
-    pub has_storage_grace: bool,
     /// Whether the pod neither is Ready nor has been marked as lost.
     pub needs_stand_in: bool,
     /// Whether the pod lets the scheduler choose a failed node.
@@ -265,9 +261,7 @@ fn toleration_end(node: &NodeFacts, pod: &PodFacts, own: Option<Duration>, timin
     let start_ms = node.since_ms.max(pod.created_ms);
     let mut deadline = Deadline { at_ms: after(start_ms, toleration), rule: Rule::Toleration };
 
-    if let Some(watched_ms) = node.watched_ms
-        && (toleration >= timing.default_toleration() || pod.has_storage_grace)
-    {
+    if let Some(watched_ms) = node.watched_ms {
         deadline = deadline.not_before(after(node.since_ms, upstream), Rule::Upstream);
         // The node may have returned while there was no leader to record that.
         deadline = deadline.not_before(after(watched_ms, UPSTREAM_GRACE_PERIOD), Rule::NewLeader);
@@ -362,7 +356,6 @@ mod tests {
         mobility: Mobility::Overlapping,
         idle: None,
         has_controller: true,
-        has_storage_grace: false,
         needs_stand_in: true,
         accepts_failed_node: false,
     };
@@ -397,13 +390,13 @@ mod tests {
         check(SILENT, own(20, leased), None, Ok((20, Rule::Toleration)));
         check(out_of_service, REPLICA, None, Ok((5, Rule::Timeout)));
         check(DOWN, JOB, None, Ok((345, Rule::Upstream)));
-        check(DOWN, own(20, JOB), None, Ok((20, Rule::Toleration)));
+        check(NOT_READY, own(400, JOB), None, Ok((400, Rule::Toleration)));
         check(shutting_down, REPLICA, Some(0), Ok((300, Rule::Toleration)));
         check(unsteady(DOWN), REPLICA, Some(0), Ok((345, Rule::Upstream)));
         check(unsteady(DOWN), own(20, REPLICA), Some(20), Ok((65, Rule::Upstream)));
         check(unsteady(SILENT), REPLICA, Some(300), Ok((345, Rule::Upstream)));
         check(DOWN, REPLICA, Some(5), Ok((345, Rule::Upstream)));
-        check(DOWN, own(0, REPLICA), Some(0), Ok((45, Rule::Upstream)));
+        check(DOWN, own(0, REPLICA), Some(0), Ok((50, Rule::NewLeader)));
     }
 
     #[test]
@@ -413,11 +406,11 @@ mod tests {
 
         check(SILENT, own(2, REPLICA), Some(300), Ok((300, Rule::MayServe)));
         check(NodeFacts { unreachable_ms: Some(40_000), ..DOWN }, REPLICA, Some(45), Ok((345, Rule::Upstream)));
-        check(NodeFacts { unreachable_ms: Some(40_000), ..DOWN }, own(20, JOB), None, Ok((45, Rule::MayServe)));
+        check(NodeFacts { unreachable_ms: Some(80_000), ..DOWN }, own(20, JOB), None, Ok((85, Rule::MayServe)));
         check(NOT_READY, idle(Idle::Reported, 10), None, Ok((25, Rule::MayServe)));
         check(NOT_READY, idle(Idle::Reported, -10), None, Ok((15, Rule::MayServe)));
-        check(SILENT, idle(Idle::Frozen, 10), None, Ok((12, Rule::MayServe)));
-        check(SILENT, idle(Idle::Pending, 10), None, Ok((40, Rule::MayServe)));
+        check(SILENT, idle(Idle::Frozen, 60), None, Ok((62, Rule::MayServe)));
+        check(SILENT, idle(Idle::Pending, 60), None, Ok((90, Rule::MayServe)));
         check(stalled, PodFacts { has_controller: false, ..idle(Idle::Reported, 10) }, None, Ok((310, Rule::MayServe)));
         check(stalled, REPLICA, None, Err(Stay::MayServe));
     }
@@ -425,9 +418,8 @@ mod tests {
     #[test]
     fn a_silent_node_gets_the_time_that_kubernetes_would_give_it() {
         check(NOT_READY, JOB, None, Ok((300, Rule::Toleration)));
-        check(DOWN, own(299, JOB), None, Ok((299, Rule::Toleration)));
         check(DOWN, own(300, JOB), None, Ok((345, Rule::Upstream)));
-        check(DOWN, own(20, PodFacts { has_storage_grace: true, ..JOB }), None, Ok((65, Rule::Upstream)));
+        check(DOWN, own(20, JOB), None, Ok((65, Rule::Upstream)));
         check(NodeFacts { watched_ms: Some(900_000), ..DOWN }, JOB, None, Ok((950, Rule::NewLeader)));
     }
 
