@@ -1,5 +1,5 @@
-//! Admission of at-most-once pods: gives them their fencing lease, protects its annotations, and warns of volumes that
-//! cannot fail over.
+//! Admission of at-most-once pods: gives them their fencing lease, protects its annotations, rejects a lease that
+//! would lose writes, and warns of volumes that cannot fail over.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimSpec, PodSpec, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -15,18 +15,15 @@ use state::resource::{
 
 use super::{AdmissionError, AdmissionRequest, default_storage_class};
 use crate::failover::fence::{self, DriverVolume, Fence, NoFence, UnfencedVolume, opt_in};
-use crate::object::header::{ClaimHeader, VolumeHeader};
+use crate::object::header::ClaimHeader;
 use crate::object::{json, record, resource_of};
 use crate::storage;
-use crate::vendors::longhorn;
 
 const ANNOTATIONS: &str = "metadata.annotations";
 /// Maximum number of Nodes whose support for the NFS fence is checked for one request.
 const MAX_CHECKED_NODES: usize = 32;
 /// Maximum number of volumes, and of claim templates, that are checked for one request.
 const MAX_CHECKED_VOLUMES: usize = 32;
-/// The default of Longhorn's `engine-replica-timeout`, after which a node that is cut off writes to its replica alone.
-const LONGHORN_TIMEOUT_SECONDS: u64 = 8;
 
 /// Gives a new pod that opts in its fencing lease. An update that omits the lease's annotations keeps them.
 pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
@@ -50,26 +47,59 @@ pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, state: &State) ->
     Ok(())
 }
 
-/// Returns the warnings for a pod, workload or StorageClass that opts in to a failover that would not happen or
-/// could lose writes.
-pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
+/// Rejects a user's pod or workload that names a lease with which a failover would lose writes. An update that keeps
+/// the lease passes, as does what a controller creates: such a pod runs, but does not fail over.
+pub(super) fn validate_lease(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let object = &*request.object;
-    let default_seconds = request.settings.node_monitor_grace_period.as_secs();
-    let pod = match resource_of(request.kind) {
-        STORAGE_CLASSES => return class_warnings(state, object, request.old, default_seconds),
-        PODS if request.old.is_none() => object,
+    let lease = |object| pod_of(request, object).map(|pod| meta::annotation(pod, FENCING_LEASE_SECONDS));
+    let Some(pod) = pod_of(request, object) else { return Ok(()) };
+    // Validation rejects a duration that is no number.
+    let Ok(seconds) = meta::annotation(pod, FENCING_LEASE_SECONDS).parse() else { return Ok(()) };
+    if meta::controller(object).is_some() || request.old.is_some_and(|old| lease(old) == lease(object)) {
+        return Ok(());
+    }
+
+    // The object has been decoded and validated.
+    let Ok(spec) = typed::spec::<PodSpec>(pod) else { return Ok(()) };
+    let templates = claim_templates(state, object);
+    match outlasted_volume(state, meta::namespace(object), &spec, &templates, seconds) {
+        Some(volume) => Err(AdmissionError::Forbidden(format!("{volume}; set a lower {FENCING_LEASE_SECONDS}"))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the pod, or the pod template of a workload.
+fn pod_of<'a>(request: &AdmissionRequest<'_>, object: &'a Value) -> Option<&'a Value> {
+    match resource_of(request.kind) {
+        PODS if request.old.is_none() => Some(object),
         DEPLOYMENTS | REPLICA_SETS | STATEFUL_SETS | JOBS | REPLICATION_CONTROLLERS => {
-            json::at(object, "spec.template")
+            Some(json::at(object, "spec.template"))
         }
-        CRON_JOBS => json::at(object, "spec.jobTemplate.spec.template"),
-        _ => return Vec::new(),
-    };
-    let namespace = meta::namespace(object);
-    let mut templates =
-        Vec::from_iter(json::items(object, "spec.volumeClaimTemplates").iter().take(MAX_CHECKED_VOLUMES).cloned());
+        CRON_JOBS => Some(json::at(object, "spec.jobTemplate.spec.template")),
+        _ => None,
+    }
+}
+
+/// Returns the claim templates of a workload, each with the class that its claims will get.
+fn claim_templates(state: &State, workload: &Value) -> Vec<Value> {
+    let all = json::items(workload, "spec.volumeClaimTemplates").iter();
+    let mut templates = Vec::from_iter(all.take(MAX_CHECKED_VOLUMES).cloned());
     for claim in &mut templates {
         default_storage_class(claim, state);
     }
+    templates
+}
+
+/// Returns the warnings for a pod, workload or StorageClass that opts in to a failover that would not happen.
+pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
+    let object = &*request.object;
+    let default_seconds = request.settings.node_monitor_grace_period.as_secs();
+    if resource_of(request.kind) == STORAGE_CLASSES {
+        return class_warnings(state, object, request.old, default_seconds);
+    }
+    let Some(pod) = pod_of(request, object) else { return Vec::new() };
+    let namespace = meta::namespace(object);
+    let templates = claim_templates(state, object);
     let opts_in = match meta::annotation(pod, AT_MOST_ONCE) {
         "" => {
             !meta::annotation(pod, FENCING_LEASE_SECONDS).is_empty()
@@ -84,37 +114,37 @@ pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<Str
 
     // The object has been decoded and validated.
     let Ok(spec) = typed::spec::<PodSpec>(pod) else { return Vec::new() };
-    if let Some(volume) = unfenced_volume(state, namespace, &spec, &templates) {
-        return vec![format!("{AT_MOST_ONCE}: the pod will not fail over automatically, because {volume}")];
-    }
-    if !uses_longhorn(state, namespace, &spec, &templates) {
-        return Vec::new();
-    }
-    // Validation rejects a duration that is no number.
-    Vec::from_iter(longhorn_warning(meta::annotation(pod, FENCING_LEASE_SECONDS).parse().unwrap_or(default_seconds)))
+    let seconds = meta::annotation(pod, FENCING_LEASE_SECONDS).parse().unwrap_or(default_seconds);
+    let unfenced = unfenced_volume(state, namespace, &spec, &templates)
+        .or_else(|| outlasted_volume(state, namespace, &spec, &templates, seconds));
+    let warning = |volume| format!("{AT_MOST_ONCE}: the pod will not fail over automatically, because {volume}");
+    Vec::from_iter(unfenced.map(warning))
 }
 
-fn uses_longhorn(state: &State, namespace: &str, pod: &PodSpec, templates: &[Value]) -> bool {
-    let is_longhorn =
-        |class: &str| storage::class_of(state, class).is_ok_and(|one| one.provisioner == longhorn::DRIVER);
-    let names = fence::writable_volumes(pod).into_iter().take(MAX_CHECKED_VOLUMES).filter_map(fence::claim_name);
-    let mut claims = names.filter_map(|name| state.get(&storage::claim_key(namespace, name)));
-    templates.iter().any(|claim| is_longhorn(storage_class(claim)))
-        || claims.any(|claim| match storage::volume_of(claim).and_then(|volume| state.get(&volume)) {
-            Some(volume) => VolumeHeader::new(volume).driver() == longhorn::DRIVER,
-            None => is_longhorn(ClaimHeader::new(claim).storage_class()),
-        })
-}
+/// Returns the first volume of a pod, or of its claim templates, for which a lease of this duration is too long.
+fn outlasted_volume(
+    state: &State,
+    namespace: &str,
+    pod: &PodSpec,
+    templates: &[Value],
+    lease_seconds: u64,
+) -> Option<UnfencedVolume> {
+    let provisioner = |class: &str| Some(storage::class_of(state, class).ok()?.provisioner);
+    let driver = |volume: &Volume| {
+        if let Some(driver) = fence::bound_driver(state, namespace, volume) {
+            return Some(driver.to_owned());
+        }
+        let claim = state.get(&storage::claim_key(namespace, fence::claim_name(volume)?))?;
+        provisioner(ClaimHeader::new(claim).storage_class())
+    };
 
-fn longhorn_warning(lease_seconds: u64) -> Option<String> {
-    if lease_seconds < LONGHORN_TIMEOUT_SECONDS {
-        return None;
-    }
-    Some(format!(
-        "{AT_MOST_ONCE}: a failover can lose acknowledged writes unless the lease of {lease_seconds} s is shorter \
-         than Longhorn's engine-replica-timeout ({LONGHORN_TIMEOUT_SECONDS} s by default); set a lower \
-         {FENCING_LEASE_SECONDS} on the pod"
-    ))
+    let volumes = fence::writable_volumes(pod).into_iter().take(MAX_CHECKED_VOLUMES);
+    let volumes = volumes.map(|volume| (volume.name.as_str(), driver(volume)));
+    let claims = templates.iter().map(|claim| (meta::name(claim), provisioner(storage_class(claim))));
+    volumes.chain(claims).find_map(|(name, driver)| {
+        let cause = fence::check_lease(state, &driver?, lease_seconds).err()?;
+        Some(UnfencedVolume { name: name.to_owned(), cause })
+    })
 }
 
 /// Returns the first volume without a fence of a pod or pod template with these claim templates.
@@ -189,10 +219,10 @@ fn class_warnings(state: &State, class: &Value, old: Option<&Value>, lease_secon
         Ok(Fence::Node) => unsupported_kernel(state).map(unfenced),
         Err(cause) => Some(unfenced(cause)),
     };
+    let obstacle =
+        obstacle.or_else(|| fence::check_lease(state, &class.provisioner, lease_seconds).err().map(unfenced));
     if let Some(obstacle) = obstacle {
         warnings.push(format!("{field}: pods will not fail over automatically, because such a volume {obstacle}"));
-    } else if class.provisioner == longhorn::DRIVER {
-        warnings.extend(longhorn_warning(lease_seconds));
     }
     warnings
 }

@@ -18,7 +18,6 @@ pub mod dynamic;
 mod fencing;
 mod limit_ranger;
 mod load_balancers;
-mod longhorn;
 mod namespace_lifecycle;
 pub mod node_restriction;
 mod node_roles;
@@ -44,15 +43,15 @@ use jiff::Timestamp;
 use objects::Kind;
 use serde_json::Value;
 use state::resource::{
-    CERTIFICATE_REQUESTS, CLAIMS, CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, INGRESSES, NAMESPACES, NODES, PODS,
-    PRIORITY_CLASSES, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS, SECRETS, SERVICES, STATEFUL_SETS,
-    VOLUME_ATTRIBUTES_CLASSES, VOLUMES,
+    CERTIFICATE_REQUESTS, CLAIMS, CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, INGRESSES, JOBS, NAMESPACES, NODES,
+    PODS, PRIORITY_CLASSES, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS, SECRETS,
+    SERVICES, STATEFUL_SETS, VOLUME_ATTRIBUTES_CLASSES, VOLUMES,
 };
 use state::{Resource, State};
 
-use crate::Settings;
 use crate::auth::authorizer::UserIdentity;
 use crate::object::resource_of;
+use crate::{Settings, vendors};
 
 pub(crate) use default_classes::default_storage_class;
 pub(crate) use namespace_lifecycle::is_immortal_namespace;
@@ -319,6 +318,12 @@ static PLUGINS: &[AdmissionPlugin] = &[
         handler: PluginFn::Validate(storage::validate_claim_access),
     },
     AdmissionPlugin {
+        name: "fencing lease",
+        resources: &[PODS, DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS, JOBS, CRON_JOBS],
+        operations: &[Create, Update],
+        handler: PluginFn::Validate(fencing::validate_lease),
+    },
+    AdmissionPlugin {
         name: "overhead",
         resources: &[PODS],
         operations: &[Create],
@@ -409,7 +414,9 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
         diagnostics.warnings.extend(node_roles::warning(request, state));
         diagnostics.warnings.extend(routes::warnings(request, state));
         diagnostics.warnings.extend(fencing::warnings(request, state));
-        diagnostics.warnings.extend(longhorn::warning(request));
+        if resource_of(request.kind) == DEPLOYMENTS {
+            diagnostics.warnings.extend(vendors::installation_warning(request.object));
+        }
         diagnostics.warnings.extend(settings_in_use::warnings(request, state));
         diagnostics.warnings.extend(addons::warning(request, state));
     }

@@ -20,6 +20,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::kinds::{ATTACHED, CLOUD_DRIVER, disk_in_use};
 use objects::quantity;
 use objects::typed::{self, TypedApiObject, text};
+use serde_json::Value;
 use state::resource::{CLAIMS, NODES, PODS};
 use state::{Key, Record, State};
 
@@ -31,7 +32,7 @@ use crate::controllers::storage::provision;
 use crate::failover::health::taints::is_out_of_service;
 use crate::node::placement;
 use crate::object::header::{ClaimHeader, NodeHeader, PodHeader};
-use crate::object::write;
+use crate::object::{json, record, write};
 use crate::storage::{self, SharingMode, csi};
 use crate::{ReconcileContext, WriteBatch};
 
@@ -340,8 +341,11 @@ impl DiskVolume<'_> {
     /// writes have reached the disk.
     fn mounted_on(&self) -> Option<&str> {
         let (key, node, is_responsive) = self.attached_node()?;
-        (is_responsive && super::scale_down::body_contains(node, &disk_in_use(&self.current.header.uid)))
-            .then_some(&key.name)
+        let name = disk_in_use(&self.current.header.uid);
+        // An unreadable Node may list it.
+        let lists_disk = |node: Value| json::items(&node, "status.volumesInUse").iter().any(|one| *one == *name);
+        let is_mounted = record::mentions(node, &name) && record::parse_or_skip(node).is_none_or(lists_disk);
+        if is_responsive && is_mounted { Some(&key.name) } else { None }
     }
 
     /// Returns the desired disk: attached to the machine of `node`, or detached if `node` is empty.

@@ -10,12 +10,13 @@ use std::time::Duration;
 use state::State;
 
 use super::spec::CloudClusterSpec;
-use super::{JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot};
+use super::{JOIN_TIMEOUT_MS, ObservedCloudState, boot};
 use crate::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
 use crate::cloud_resources::model::{
     API_PORT, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, DesiredCloudResource, LoadBalancerListener,
     TargetInstance,
 };
+use crate::failover::timing::MACHINE_TIMEOUT;
 use crate::{CloudSettings, ReconcileContext, WriteBatch};
 
 const DISK_GIB: u32 = 30;
@@ -185,7 +186,7 @@ pub fn member_to_remove<'a>(state: &State, observed: &'a ObservedCloudState) -> 
         Vec::from_iter(observed.members.iter().filter_map(|member| Some((member, journal::get(state, &member.name)?))));
     let dead = ours.iter().find(|(member, effect)| {
         member.unresponsive_for.is_some_and(|silent| {
-            silent > UNRESPONSIVE_TIMEOUT || observed.gone.contains(&effect.outputs.id) || !effect.is_wanted()
+            silent > MACHINE_TIMEOUT || observed.gone.contains(&effect.outputs.id) || !effect.is_wanted()
         })
     });
     if let Some((member, _)) = dead {

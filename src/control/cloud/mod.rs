@@ -45,8 +45,6 @@ pub use nodes::UNINITIALIZED;
 const COMPONENT: &str = "cloud-controller";
 /// Time for a new machine to join the cluster before it is replaced, in milliseconds.
 const JOIN_TIMEOUT_MS: i64 = 10 * 60_000;
-/// Time without a heartbeat after which a machine is replaced, even though the cloud reports it as running.
-const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// The cloud state and machine health that the leader observed, outside the replicated state. A new leader starts
 /// empty, and reaches the same decisions once it has observed again.

@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeStatus, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -17,13 +18,12 @@ use state::resource::{NODES, PODS};
 use state::{Key, Record, State};
 
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
-use super::{
-    COMPONENT, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot, digest, nodes, read_or_warn, scale_down,
-};
+use super::{COMPONENT, JOIN_TIMEOUT_MS, ObservedCloudState, boot, digest, nodes, read_or_warn, scale_down};
 use crate::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
 use crate::cloud_resources::model::{
     CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, DesiredCloudResource, MachineTypeInfo,
 };
+use crate::failover::timing::MACHINE_TIMEOUT;
 use crate::object::event::{self, EventType};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, query, record};
@@ -42,6 +42,13 @@ const MAX_NEW_MACHINES: usize = 100;
 /// Pod priority below which a pending pod does not trigger a scale-up, like the Cluster Autoscaler's
 /// `--expendable-pods-priority-cutoff`.
 const EXPENDABLE_PRIORITY_CUTOFF: i64 = -10;
+/// The taints of a node that cannot run pods yet.
+const STARTING_TAINTS: [&str; 4] = [
+    "node.kubernetes.io/not-ready",
+    "node.kubernetes.io/unreachable",
+    "node.kubernetes.io/network-unavailable",
+    nodes::UNINITIALIZED,
+];
 
 /// An instance pool with its journal entry and the instances that are not being terminated.
 pub(super) struct PoolState<'a> {
@@ -107,10 +114,9 @@ impl PoolState<'_> {
 
 /// Returns whether a node is Ready and initialized, and has none of the taints that a starting node has.
 fn is_ready_for_pods(node: &Record) -> bool {
-    let starts = ["/not-ready", "/unreachable", "/network-unavailable", "/uninitialized"]
-        .iter()
-        .any(|taint| NodeHeader::new(node).taints_json().contains(taint));
-    NodeHeader::new(node).is_ready() && !nodes::instance_id(node).is_empty() && !starts
+    let header = NodeHeader::new(node);
+    let starts = STARTING_TAINTS.iter().any(|taint| header.has_taint(taint));
+    header.is_ready() && !nodes::instance_id(node).is_empty() && !starts
 }
 
 fn pool_name(observed: &ObservedCloudState, (group, revision): (&str, &str), machine: &CloudMachineSpec) -> String {
@@ -165,20 +171,22 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
         });
         for instance in pool_state.instances.clone() {
             if boot::has_reported_status(state, &instance.name) {
-                let is_lost = |silence| {
-                    silence > UNRESPONSIVE_TIMEOUT && !scale_down::has_serving_pods(state, &instance.name, cx.now_ms())
+                let is_lost = |silence: &Duration| {
+                    *silence > MACHINE_TIMEOUT && !scale_down::has_serving_pods(state, &instance.name, cx.now_ms())
                 };
-                if let Some(&silence) = observed.unresponsive_nodes.get(&instance.name)
-                    && !scale_down::has_local_volumes(state, &instance.name)
-                    && (instance.stopped || (repairs && is_lost(silence)))
-                {
-                    pool_state.terminate_instance(instance);
+                let silence = observed.unresponsive_nodes.get(&instance.name);
+                if !silence.is_some_and(|silence| instance.stopped || (repairs && is_lost(silence))) {
+                    continue;
+                }
+                match scale_down::holding(state, &instance.name) {
+                    None => pool_state.terminate_instance(instance),
+                    Some(held) => writes.extend(warn_of_kept_machine(state, &instance.name, &held, cx)),
                 }
             } else if observed
                 .instances
                 .get(&instance.name)
                 .is_some_and(|(_, since_ms)| observed.listed_ms - since_ms > JOIN_TIMEOUT_MS)
-                && !scale_down::has_local_volumes(state, &instance.name)
+                && scale_down::holding(state, &instance.name).is_none()
             {
                 pool_state.terminate_instance(instance);
                 let why = format!(
@@ -193,7 +201,7 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
         // A pool with unusable user data cannot grow; another pool replaces the machines that it loses.
         if spec.as_ref().is_some_and(|spec| !pool_state.can_join(&name, spec, observed)) {
             let is_new = |one: &&CloudInstance| {
-                !boot::has_reported_status(state, &one.name) && !scale_down::has_local_volumes(state, &one.name)
+                !boot::has_reported_status(state, &one.name) && scale_down::holding(state, &one.name).is_none()
             };
             pool_state.instances.clone().into_iter().filter(is_new).for_each(|one| pool_state.terminate_instance(one));
             pool_state.pool.size = pool_state.instances.len() as u32;
@@ -210,6 +218,16 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
         });
     }
     writes
+}
+
+/// Returns the Event that says why the machine of a silent node is not replaced, or `None` if it exists.
+fn warn_of_kept_machine(state: &State, node: &str, held: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
+    let key = Key::node(node);
+    let subject = event::subject(&key, state.get(&key)?, cx)?;
+    let message = format!(
+        "The machine is not replaced: {held}. To give up the machine with its disk, run `kubectl delete node {node}`"
+    );
+    event::warn_once(state, &subject, (COMPONENT, "RepairBlocked"), &message, cx)
 }
 
 fn handle_shortage(PoolState { effect, pool, instances }: &mut PoolState<'_>, cx: &ReconcileContext) {

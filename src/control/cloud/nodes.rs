@@ -18,11 +18,12 @@ use crate::cloud_resources::journal::{self, CloudResourcePhase};
 use crate::cloud_resources::model::{CloudInstance, DesiredCloudResource, MachineTypeInfo, PodCidrRoute};
 use crate::failover::fence::lease;
 use crate::failover::replica::pod_deletion::delete_orphaned_pod;
+use crate::maintenance::{self, drain};
 use crate::node::placement;
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::NodeHeader;
 use crate::object::{event, write};
-use crate::{ReconcileContext, WriteBatch, eviction};
+use crate::{ReconcileContext, WriteBatch};
 
 /// The taint that a cloud machine joins with, until the cloud controller has initialized its Node.
 pub const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
@@ -59,10 +60,9 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
         set_taint(node.edit(), SHUTDOWN, instance.stopping);
         writes.extend(node.changed().and_then(|mut node| write::update_spec(key, current, &mut node, cx)));
         if instance.stopping {
-            // Ignore disruption budgets, because they cannot keep a stopping machine running.
-            for (key, pod) in super::scale_down::evictable_pods(state, &key.name) {
-                writes.extend(write::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx)));
-            }
+            // Ignore disruption budgets, because they cannot keep a stopping machine running. It may be started again.
+            let leaving = drain::workload_pods(state, &key.name).filter(|(key, pod)| drain::may_leave(state, key, pod));
+            writes.extend(leaving.filter_map(|(key, pod)| maintenance::deletion(state, key, pod, cx)));
         }
     }
     writes

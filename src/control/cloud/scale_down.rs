@@ -1,15 +1,15 @@
-//! Scales node groups down. It drains nodes that are idle, exceed the group's maximum, or are outdated; an outdated
-//! node only after its replacement is ready.
+//! Scales node groups down. It chooses the nodes that are idle, exceed the group's maximum, or are outdated; an outdated
+//! node only after its replacement is ready. [`drain`] decides about their pods.
 //!
 //! ```text
-//! idle for long, or surplus ─────────────┬─▶ tainted ─▶ pods evicted within their budgets ─▶ empty ─▶ terminated
+//! idle for long, or surplus ─────────────┬─▶ tainted ─▶ drained ─▶ terminated
 //! outdated ─▶ waits for its replacement ─┘
 //! ```
 //!
 //! All progress is stored in the Node's annotations and taints.
 //!
 //! **Invariant:** only one node with pods is drained at a time, and never one that holds something that would be lost:
-//! a pod without a controller, or a local volume.
+//! see [`holding`].
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use objects::typed::{PartialObjectMetadata, TypedApiObject, annotation, remove_annotation, set_annotation};
@@ -21,16 +21,15 @@ use super::spec::CloudClusterSpec;
 use super::{COMPONENT, ObservedCloudState, read_or_warn, set_taint};
 use crate::cloud_resources::model::CloudInstance;
 use crate::controllers::storage::provision;
-use crate::failover::gate;
+use crate::maintenance::drain::{self, Purpose, workload_pods};
 use crate::node::placement;
-use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{event, query, record, write};
+use crate::object::header::NodeHeader;
+use crate::object::{event, record, write};
 use crate::scheduler::AutoscalerSchedulingSimulator;
 use crate::{ReconcileContext, WriteBatch, eviction, storage, timers};
 
-/// The Cluster Autoscaler's scale-down taint. This and the next two keys are reused because Helm charts know them.
+/// The Cluster Autoscaler's scale-down taint. This and the next key are reused because Helm charts know them.
 const TAINT: &str = "ToBeDeletedByClusterAutoscaler";
-const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
 const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
 const IDLE_SINCE: &str = "hactl.io/idle-since";
 const DRAINED_SINCE: &str = "hactl.io/drained-since";
@@ -46,18 +45,15 @@ const MAX_DRAIN_MS: i64 = 10 * 60_000;
 const MAX_IDLE_CANDIDATES: usize = 30;
 
 pub(super) fn is_draining(node: &Record) -> bool {
-    NodeHeader::new(node).taints_json().contains(TAINT)
+    NodeHeader::new(node).has_taint(TAINT)
 }
 
-/// Returns the pods on a node that a drain must evict: all except finished, mirror and DaemonSet pods.
-pub(super) fn evictable_pods<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key, &'a Record)> {
-    let is_daemon = |pod| {
-        query::controller_of(pod).and_then(|uid| state.by_uid(uid)).is_some_and(|owner| owner.resource == "daemonsets")
-    };
-    let pods = state.on_node(node).filter_map(|key| Some((key, &**state.get(key)?)));
-    pods.filter(move |(_, pod)| {
-        !PodHeader::new(pod).is_finished() && !PodHeader::new(pod).is_mirror() && !is_daemon(pod)
-    })
+/// Describes what would be lost with the machine of the named node, or returns `None` if it may be terminated.
+pub(super) fn holding(state: &State, node: &str) -> Option<String> {
+    if has_local_volumes(state, node) {
+        return Some("a PersistentVolume is on its local disk".to_owned());
+    }
+    drain::removal_blocker(state, node)
 }
 
 /// Returns whether terminating the machine of an unresponsive node would kill pods that still serve: they respond on
@@ -65,7 +61,7 @@ pub(super) fn evictable_pods<'a>(state: &'a State, node: &'a str) -> impl Iterat
 /// milliseconds.
 pub(super) fn has_serving_pods(state: &State, node: &str, now_ms: i64) -> bool {
     state.get(&Key::node(node)).is_some_and(|node| NodeHeader::new(node).pods_unreachable_since_ms().is_none())
-        && evictable_pods(state, node).any(|(_, pod)| pod.header.deletion_ms == 0 || is_in_grace_period(pod, now_ms))
+        && workload_pods(state, node).any(|(_, pod)| pod.header.deletion_ms == 0 || is_in_grace_period(pod, now_ms))
 }
 
 /// Returns whether a deleted pod still has time to stop.
@@ -76,14 +72,9 @@ fn is_in_grace_period(pod: &Record, now_ms: i64) -> bool {
     timers::delay_end_ms(end_ms.saturating_sub(grace_ms), grace_ms, now_ms) > now_ms
 }
 
-/// Returns whether a record's JSON contains `word`. Used as a cheap filter before parsing.
-pub(super) fn body_contains(record: &Record, word: &str) -> bool {
-    str::from_utf8(&record.body).is_ok_and(|body| body.contains(word))
-}
-
 /// Returns whether a PersistentVolume is stored on the machine's local disk, even if its Node no longer exists. A
 /// damaged volume that names the node counts as local.
-pub(super) fn has_local_volumes(state: &State, node: &str) -> bool {
+fn has_local_volumes(state: &State, node: &str) -> bool {
     let labels = state.get(&Key::node(node)).map(|node| &node.header.labels);
     let is_local = |volume: PersistentVolume| {
         let selector = storage::required_nodes(&volume);
@@ -91,7 +82,7 @@ pub(super) fn has_local_volumes(state: &State, node: &str) -> bool {
             && selector.is_some()
             && labels.is_none_or(|labels| placement::selects(selector, node, labels))
     };
-    let mut naming = state.list(VOLUMES, None).filter(|(_, volume)| body_contains(volume, node));
+    let mut naming = state.list(VOLUMES, None).filter(|(_, volume)| record::mentions(volume, node));
     naming.any(|(_, volume)| record::decode_or_skip(volume).is_none_or(is_local))
 }
 
@@ -103,7 +94,7 @@ pub(super) fn awaited_replacement(state: &State, fleet: &PoolsByName<'_>, group:
         .filter(|pool_state| pool_state.effect.owner == group)
         .flat_map(|pool_state| &pool_state.instances);
     instances.find_map(|one| {
-        let node = state.get(&Key::node(&one.name)).filter(|node| body_contains(node, SUCCESSORS))?;
+        let node = state.get(&Key::node(&one.name)).filter(|node| record::mentions(node, SUCCESSORS))?;
         // The scale-down step reports a damaged Node.
         let PartialObjectMetadata { metadata } = record::decode_or_skip(node)?;
         Some((annotation(&metadata, SUCCESSORS)?.parse().ok()?, one.zone.clone()))
@@ -124,8 +115,8 @@ impl GroupMember<'_> {
         &self.pool_state.effect.owner
     }
 
-    fn evictable_pods(&self) -> impl Iterator<Item = (&Key, &Record)> {
-        evictable_pods(self.state, &self.instance.name)
+    fn pods(&self) -> impl Iterator<Item = (&Key, &Record)> {
+        workload_pods(self.state, &self.instance.name)
     }
 
     /// Returns the time since the timestamp in an annotation, in milliseconds.
@@ -149,23 +140,14 @@ impl GroupMember<'_> {
         if annotation(&self.object.metadata, SCALE_DOWN_DISABLED) == Some("true") {
             return Some(format!("it has the annotation {SCALE_DOWN_DISABLED}"));
         }
-        let pod = self.evictable_pods().find_map(|(key, pod)| {
-            let decoded = record::decode::<PartialObjectMetadata>(pod);
-            let problem = match decoded.as_ref().map(|pod| annotation(&pod.metadata, SAFE_TO_EVICT)) {
-                Err(error) => error.to_string(),
-                Ok(Some("true")) => return None,
-                Ok(Some("false")) => "is not safe-to-evict".into(),
-                Ok(_) if query::controller_of(pod).is_none() => "has no controller to recreate it".into(),
-                Ok(_) => return None,
-            };
-            Some(format!("pod {}/{} {problem}", key.namespace, key.name))
-        });
-        pod.or_else(|| {
-            has_local_volumes(self.state, &self.instance.name).then(|| "a PersistentVolume is on its local disk".into())
-        })
+        holding(self.state, &self.instance.name)
     }
 
+    /// Taints the node, unless it must wait for its turn.
     fn start_drain(&self, why: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
+        if let Some(obstacle) = drain::obstacle(self.state, &self.instance.name, i64::MIN) {
+            return self.warn_blocked(&obstacle, cx);
+        }
         let tainted = self.edit(cx, |node| {
             set_taint(node, TAINT, true);
             set_annotation(&mut node.metadata, DRAINED_SINCE, cx.time());
@@ -183,6 +165,7 @@ impl GroupMember<'_> {
         }
         self.edit(cx, |node| {
             set_taint(node, TAINT, false);
+            drain::end(node, Purpose::Removal);
             keys.into_iter().for_each(|key| remove_annotation(&mut node.metadata, key));
         })
     }
@@ -197,19 +180,20 @@ impl GroupMember<'_> {
         )
     }
 
-    /// Evicts the node's pods. Of several pods under one PodDisruptionBudget only the first eviction is applied; the
-    /// others are rejected and retried in a later reconcile.
-    fn evict(&self, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
-        let evict = |(key, pod): (&Key, &Record)| match eviction::decrement_budget(self.state, key, pod, cx) {
-            Ok(charge) => {
-                Some(write::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx))?.and(charge))
-            }
-            Err(_) => self.warn_blocked(
-                &format!("the disruption budget of pod {}/{} allows no eviction now", key.namespace, key.name),
-                cx,
-            ),
+    /// Takes the next step of a drain that began `age_ms` ago, and terminates the machine when none is left.
+    fn drain(&self, age_ms: i64, may_give_up: bool, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
+        let started_ms = cx.now_ms() - age_ms;
+        let progress = match drain::step(self.state, &self.instance.name, Purpose::Removal, started_ms, cx) {
+            Ok(progress) => progress,
+            Err(error) => return Vec::from_iter(self.warn_blocked(&format!("an object {error}"), cx)),
         };
-        self.evictable_pods().filter_map(evict).collect()
+        let write = match progress.waiting_for {
+            None if has_drained_long_enough(age_ms) => self.terminate(cx),
+            Some(_) if may_give_up && age_ms > MAX_DRAIN_MS && !progress.is_within_grace => self.cancel_drain(cx),
+            Some(reason) if progress.is_blocked => self.warn_blocked(&reason, cx),
+            None | Some(_) => return progress.writes,
+        };
+        Vec::from_iter(write)
     }
 
     fn terminate(&self, cx: &ReconcileContext) -> Option<WriteBatch> {
@@ -221,6 +205,11 @@ impl GroupMember<'_> {
         pool_state.terminate_instance(self.instance);
         pool_state.write(self.state, &self.instance.pool, cx)
     }
+}
+
+/// Returns whether load balancers have stopped using a node. A start far in the future comes from a wrong clock.
+fn has_drained_long_enough(age_ms: i64) -> bool {
+    !(-timers::MAX_SKEW_MS..MIN_DRAIN_MS).contains(&age_ms)
 }
 
 struct ScaleDownPlanner<'a> {
@@ -258,7 +247,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     }
     let mut unwanted =
         Vec::from_iter(all.nodes.iter().filter(|node| all.is_surplus(node) || !node.pool_state.is_up_to_date(spec)));
-    unwanted.sort_by_cached_key(|node| (node.pool_state.is_up_to_date(spec), node.evictable_pods().count()));
+    unwanted.sort_by_cached_key(|node| (node.pool_state.is_up_to_date(spec), node.pods().count()));
     for node in unwanted {
         match node.scale_down_blocker().or_else(|| all.group_below_minimum()) {
             Some(why) => writes.extend(node.warn_blocked(&why, cx)),
@@ -312,16 +301,12 @@ impl ScaleDownPlanner<'_> {
             (None, needed) if Some(self.up_to_date_nodes(node.group())) < needed => {
                 let is_coming =
                     sum_over_group(self.fleet, node.group(), |pool_state| pool_state.upcoming(self.state, cx)) > 0;
-                node.warn_blocked("no replacement is available in its zone; see `hactl cloud status`", cx)
-                    .filter(|_| !is_coming)
+                let why = "no replacement is available in its zone; see `hactl cloud status`";
+                if is_coming { None } else { node.warn_blocked(why, cx) }
             }
             (None, _) => node.start_drain("an up-to-date machine has replaced it", cx),
             (Some(_), _) if !is_draining(node.current) => node.cancel_drain(cx),
-            (Some(age_ms), _) if node.evictable_pods().next().is_none() => {
-                node.terminate(cx).filter(|_| !(-timers::MAX_SKEW_MS..MIN_DRAIN_MS).contains(&age_ms))
-            }
-            (Some(age_ms), _) if age_ms > MAX_DRAIN_MS && is_current => node.cancel_drain(cx),
-            (Some(_), _) => return node.evict(cx),
+            (Some(age_ms), _) => return node.drain(age_ms, is_current, cx),
         })
     }
 
@@ -350,8 +335,7 @@ impl ScaleDownPlanner<'_> {
         nodes.sort_by_key(|(node, group, percent)| (node.age_ms(IDLE_SINCE, cx).is_none(), group.priority, *percent));
         let mut writes = Vec::new();
         let mut budget = MAX_IDLE_CANDIDATES;
-        let mut evicts = false;
-        let gate = gate::check_optimization(self.state, cx.now_ms());
+        let mut has_chosen_one_with_pods = false;
         for (node, group, percent) in nodes {
             let spare = spare.entry(node.group()).or_default();
             let may_go = *spare > 0
@@ -361,26 +345,22 @@ impl ScaleDownPlanner<'_> {
                 && node.scale_down_blocker().is_none();
             budget -= usize::from(may_go);
             let is_allowed =
-                || node.evictable_pods().all(|(key, pod)| eviction::decrement_budget(self.state, key, pod, cx).is_ok());
-            if !(may_go
-                && is_allowed()
-                && simulation.try_remove_node(&node.instance.name, node.evictable_pods().collect()))
-            {
+                || node.pods().all(|(key, pod)| eviction::decrement_budget(self.state, key, pod, cx).is_ok());
+            if !(may_go && is_allowed() && simulation.try_remove_node(&node.instance.name, node.pods().collect())) {
                 writes.extend(node.cancel_drain(cx));
                 continue;
             }
             *spare -= 1;
-            writes.extend(match node.age_ms(IDLE_SINCE, cx).filter(|age_ms| *age_ms >= -timers::MAX_SKEW_MS) {
-                None => node.edit(cx, |node| set_annotation(&mut node.metadata, IDLE_SINCE, cx.time())),
-                Some(idle_ms) if idle_ms < i64::from(group.idle_seconds) * 1000 => None,
-                Some(_) if node.evictable_pods().next().is_some() && std::mem::replace(&mut evicts, true) => None,
-                Some(_) => match gate {
-                    Err(refusal) if node.evictable_pods().next().is_some() => {
-                        node.warn_blocked(&refusal.to_string(), cx)
-                    }
-                    _ => node.start_drain("it is idle", cx),
-                },
-            });
+            let has_pods = node.pods().next().is_some();
+            match node.age_ms(IDLE_SINCE, cx).filter(|age_ms| *age_ms >= -timers::MAX_SKEW_MS) {
+                None => writes.extend(node.edit(cx, |node| set_annotation(&mut node.metadata, IDLE_SINCE, cx.time()))),
+                Some(idle_ms) if idle_ms < i64::from(group.idle_seconds) * 1000 => {}
+                Some(_) if has_pods && has_chosen_one_with_pods => {}
+                Some(_) => {
+                    has_chosen_one_with_pods |= has_pods;
+                    writes.extend(node.start_drain("it is idle", cx));
+                }
+            }
         }
         writes
     }

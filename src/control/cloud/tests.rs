@@ -11,8 +11,9 @@ use crate::cloud_resources::journal::CloudResourcePhase;
 use crate::cloud_resources::model::{
     CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, DesiredCloudResource,
 };
-use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, named, node, pod, stateless, with};
 use crate::object::json;
+use crate::scheduler::Scheduler;
 
 /// The load balancer rules of the fake cloud.
 const RULES: LoadBalancerCapabilities = LoadBalancerCapabilities {
@@ -156,6 +157,9 @@ impl FakeCloudCluster {
                     self.world.write(intent);
                 }
             }
+            for intent in Scheduler::default().finish_moves(&self.world.state, &mut cx) {
+                self.world.write(intent);
+            }
             let dismissed = masters::member_to_remove(&self.world.state, &self.observed).map(|member| member.id);
             self.observed.members.retain(|member| Some(member.id) != dismissed);
             for (name, effect) in journal::all(&self.world.state, "")
@@ -269,7 +273,8 @@ fn spot_machines_are_mixed_in_while_there_are_some() {
 fn a_new_image_replaces_nodes_within_budgets_unless_it_is_broken() {
     let mut cluster = FakeCloudCluster::with_nodes(2);
     let old = cluster.names();
-    cluster.deploy("web", 2, "3");
+    let web = cluster.deploy("web", 2, "3");
+    cluster.world.change(&web, "spec.strategy", json!({"type": "Recreate"}));
     cluster.update_spec("groups.g.image", "broken".into());
     cluster.run_rounds(4);
     assert_eq!(
@@ -290,7 +295,7 @@ fn a_new_image_replaces_nodes_within_budgets_unless_it_is_broken() {
     let budget = cluster.world.create(DISRUPTION_BUDGETS, budget);
     cluster.update_spec("groups.g.image", "new".into());
     cluster.run_rounds(10);
-    assert!(cluster.names().len() == 3 && cluster.has_event("allows no eviction"));
+    assert!(cluster.names().len() == 3 && cluster.has_event("allows no disruption"));
     cluster.world.change(&budget, "spec.minAvailable", 1.into());
     for _ in 0..16 {
         cluster.run_rounds(1);
@@ -305,7 +310,7 @@ fn an_invalid_spec_or_a_lower_maximum_never_removes_unmanaged_pods() {
     cluster.world.create(PODS, pod("bare", json!({})));
     cluster.update_spec("groups.g", json!({"types": ["4"], "max": 0}));
     cluster.run_rounds(8);
-    assert!(cluster.names().len() == 1 && cluster.has_event("pod default/bare has no controller to recreate it"));
+    assert!(cluster.names().len() == 1 && cluster.has_event("pod default/bare stays, because no controller"));
     cluster.world.remove(&PODS.key("default", "bare"));
     cluster.update_spec("groups.g.maks", 1.into());
     cluster.run_rounds(8);
@@ -425,7 +430,8 @@ fn an_unresponsive_machine_is_not_terminated_while_its_pods_serve() {
         let name = cluster.names().remove(0);
         let spec =
             json!({"nodeName": name, "tolerations": [{"operator": "Exists"}], "terminationGracePeriodSeconds": 100});
-        let guest = cluster.world.create(PODS, pod("guest", spec));
+        let annotations = json!({objects::local_data::SAFE_TO_EVICT: "true"});
+        let guest = cluster.world.create(PODS, with(pod("guest", spec), "metadata.annotations", annotations));
         cluster.run_rounds(1);
         cluster.silence(&name, 600);
         cluster.world.silence(&name, pods_unreachable);
@@ -600,9 +606,92 @@ fn an_idle_node_with_pods_is_not_drained_during_a_failover() {
     cluster.world.silence("own", true);
 
     cluster.update_spec("groups.g.min", json!(1));
-    cluster.run_rounds(10);
-    assert!(cluster.has_event("too much of the cluster is disrupted"));
+    cluster.run_rounds(40);
+    assert!(cluster.has_event("node own has failed"));
     assert_eq!(remaining(&cluster), 2);
-    cluster.run_rounds(30);
+    cluster.world.remove(&Key::node("own"));
+    cluster.run_rounds(10);
     assert_eq!(remaining(&cluster), 1);
+}
+
+/// Returns workloads of one replica, each with whether its machine may be terminated.
+fn workloads_with_volumes() -> [(Value, bool); 5] {
+    let web = |mut volume: Value, path: &str| {
+        volume["name"] = "v".into();
+        let container = json!({"name": "c", "image": "image:1", "volumeMounts": [{"name": "v", "mountPath": path}]});
+        with(deployment("web", 1), "spec.template.spec", json!({"volumes": [volume], "containers": [container]}))
+    };
+    [
+        (web(json!({"emptyDir": {}}), "/data"), false),
+        (web(json!({"emptyDir": {"medium": "Memory"}}), "/data"), false),
+        (stateless(web(json!({"hostPath": {"path": "/srv"}}), "/data")), false),
+        (stateless(web(json!({"emptyDir": {}}), "/data")), true),
+        (web(json!({"emptyDir": {}}), "/tmp"), true),
+    ]
+}
+
+#[test]
+fn a_machine_with_local_data_is_never_removed() {
+    type Cause = fn(&mut FakeCloudCluster, &str);
+    let is_idle: Cause = |cluster, _| cluster.update_spec("groups.g.min", 0.into());
+    let is_outdated: Cause = |cluster, _| cluster.update_spec("groups.g.image", "new".into());
+    let is_silent: Cause = |cluster, name| {
+        cluster.silence(name, 600);
+        cluster.world.silence(name, true);
+    };
+    let is_stopped: Cause = |cluster, name| {
+        cluster.silence(name, 10);
+        let instance = cluster.instances.iter_mut().find(|one| one.name == name).expect("an instance");
+        instance.stopping = true;
+        instance.stopped = true;
+    };
+
+    for (index, cause) in [is_idle, is_outdated, is_silent, is_stopped].into_iter().enumerate() {
+        for (workload, is_removed) in workloads_with_volumes() {
+            let mut cluster =
+                FakeCloudCluster::new(json!({"g": {"types": ["4"], "min": 1, "max": 2, "idleSeconds": 100}}));
+            cluster.world.create(DEPLOYMENTS, workload.clone());
+            cluster.run_rounds(1);
+            let (pod, _) = cluster.world.pods().remove(0);
+            let home = cluster.names().remove(0);
+            cluster.world.create(NODES, node("own"));
+
+            cause(&mut cluster, &home);
+            cluster.run_rounds(15);
+            assert_eq!(!cluster.instances.iter().any(|one| one.name == home), is_removed, "{index} {workload}");
+            let is_kept = cluster.world.state.get(&pod).is_some_and(|pod| pod.header.deletion_ms == 0);
+            assert_eq!(is_kept, !is_removed, "{index} {workload}");
+        }
+    }
+}
+
+#[test]
+fn a_removal_starts_the_replacement_first_and_a_cancelled_one_leaves_no_cordon() {
+    let mut cluster = FakeCloudCluster::with_nodes(1);
+    let home = Key::node(&cluster.names()[0]);
+    cluster.world.create(DEPLOYMENTS, stateless(deployment("web", 1)));
+    cluster.run_rounds(1);
+    let before = cluster.world.object(&home);
+    cluster.world.create(NODES, node("own"));
+    cluster.world.dead_nodes.insert("own".into());
+
+    cluster.update_spec("groups.g", json!({"types": ["4"], "max": 0}));
+    cluster.run_rounds(5);
+    assert_eq!(cluster.world.pods().iter().filter(|(_, pod)| pod.header.deletion_ms == 0).count(), 2);
+
+    let protect = |node: &mut Value| {
+        json::set_entry(
+            node,
+            "metadata.annotations",
+            "cluster-autoscaler.kubernetes.io/scale-down-disabled",
+            "true".into(),
+        );
+    };
+    cluster.world.edit(&home, protect);
+    cluster.run_rounds(2);
+    let mut expected = before;
+    protect(&mut expected);
+    let after = cluster.world.object(&home);
+    assert_eq!(after["metadata"]["annotations"], expected["metadata"]["annotations"]);
+    assert_ne!(after["spec"]["unschedulable"], true);
 }

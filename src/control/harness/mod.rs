@@ -295,6 +295,17 @@ impl ControllerTestHarness {
         self.settle();
     }
 
+    /// Defines a namespaced custom resource that accepts any field.
+    pub fn define(&mut self, resource: Resource<'_>, kind: &str) {
+        let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+        let version = json!({"name": "v1", "served": true, "storage": true, "schema": schema});
+        let names = json!({"plural": resource.name, "kind": kind});
+        let spec = json!({"group": resource.group, "scope": "Namespaced", "names": names, "versions": [version]});
+        let name = format!("{}.{}", resource.name, resource.group);
+        self.create(state::resource::CRDS, json!({"metadata": {"name": name}, "spec": spec}));
+        self.settle();
+    }
+
     /// Deletes as a client's DELETE with policy Background would.
     pub fn delete(&mut self, key: &Key) {
         let cx = self.cx();
@@ -719,4 +730,10 @@ pub fn pod(name: &str, spec: Value) -> Value {
         read::set(&mut pod, &format!("spec.{key}"), value.clone());
     }
     pod
+}
+
+/// Returns a workload whose owner has declared that its pods may overlap.
+pub fn stateless(mut workload: Value) -> Value {
+    read::set_entry(&mut workload, "metadata.annotations", objects::kinds::annotations::STATELESS, "true".into());
+    workload
 }

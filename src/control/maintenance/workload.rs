@@ -1,4 +1,4 @@
-//! The descheduler's view of one controller and its pods.
+//! One controller and its pods, as planned work sees them.
 //!
 //! The controller can be of any kind, such as that of an operator, so it has no struct. Only this file reads it.
 

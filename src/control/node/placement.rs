@@ -17,7 +17,7 @@ pub const ZONE: &str = "topology.kubernetes.io/zone";
 pub(crate) const SCHEDULING_FIELDS: [&str; 6] =
     ["nodeSelector", "affinity", "tolerations", "topologySpreadConstraints", "priority", "preemptionPolicy"];
 
-/// Returns whether a pod serves its node like a DaemonSet's, as Longhorn's instance managers do: an operator has
+/// Returns whether a pod serves its node like a DaemonSet's, as those of storage systems do: an operator has
 /// created it with `spec.nodeName`, and it has no claim. A scheduler's binding gives that field no field manager.
 pub(crate) fn is_bound_by_operator(state: &State, pod: &Record) -> bool {
     query::has_operator(state, pod) && !PodHeader::new(pod).has_claims() && record::has_owner(pod, "nodeName")

@@ -16,7 +16,7 @@ use super::PodOutcome::{DoesNotFit, Lost, Moves, NoQuorum, NodeBound, PinnedByVo
 use super::{FailureTarget, MasterPlacement, UnknownTargetError, WhatIfReport, simulate};
 use crate::failover::fence::lease::LeaseExpiryTracker;
 use crate::failover::health::taints::UNREACHABLE;
-use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, stateless, with};
 use crate::network::{SERVICE_NAME, gateway};
 use crate::node::placement::ZONE;
 use crate::object::json;
@@ -190,7 +190,7 @@ fn a_pod_that_its_operator_has_bound_belongs_to_its_node() {
 
 #[test]
 fn only_pods_that_get_a_stand_in_move_early() {
-    const OPT_IN: &str = "safe-to-evict: \"true\"`, which replaces the pod and lets a reboot move it.";
+    const OPT_IN: &str = "safe-to-evict: \"true\"`, which replaces the pod.";
     let mounting = |name: &str, source: Value, read_only: bool| {
         let mut spec = with(requesting("0"), "volumes", json!([with(source, "name", "v".into())]));
         spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v", "readOnly": read_only}]);
@@ -208,12 +208,13 @@ fn only_pods_that_get_a_stand_in_move_early() {
     let annotations = json!({objects::local_data::SAFE_TO_EVICT: "true"});
     let opted_in = with(store("cache"), "spec.template.metadata.annotations", annotations);
     let cases = [
-        (scratch, 10, "replaces it."),
-        (with(store("several"), "spec.replicas", 2.into()), 10, "replaces it."),
-        (opted_in, 10, "replaces it."),
-        (store("only"), 350, OPT_IN),
-        (mounting("reader", host.clone(), true), 10, "replaces it."),
-        (strategy("small", surging("1%".into())), 10, "replaces it."),
+        (with(scratch, "spec.replicas", 2.into()), 10, "replaces it."),
+        (with(opted_in, "spec.replicas", 2.into()), 10, "replaces it."),
+        (with(store("several"), "spec.replicas", 2.into()), 350, "several -n default hactl.io/stateless=true`."),
+        (deployment("only", 1), 350, "`kubectl annotate deployment only -n default hactl.io/stateless=true`."),
+        (stateless(store("declared")), 10, "replaces it."),
+        (stateless(mounting("reader", host.clone(), true)), 10, "replaces it."),
+        (stateless(strategy("small", surging("1%".into()))), 10, "replaces it."),
         (mounting("writer", host, false), 350, OPT_IN),
         (init, 350, OPT_IN),
         (strategy("zero", surging(0.into())), 350, "maxSurge 0."),
@@ -262,7 +263,7 @@ fn a_replacement_that_tolerates_and_prefers_the_failed_node_moves() {
     let mut spec = with(requesting("2"), "tolerations", json!([{"operator": "Exists", "effect": "NoSchedule"}]));
     let preferred = "affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution";
     json::set(&mut spec, preferred, json!([{"weight": 100, "preference": {"matchExpressions": [on_first]}}]));
-    world.create(DEPLOYMENTS, workload("web", 1, spec));
+    world.create(DEPLOYMENTS, stateless(workload("web", 1, spec)));
     world.settle();
     let report = predict(&world, FailureTarget::Node("node-1".into()));
     assert_eq!(report.counts, [(Moves, 1)].into(), "{:#?}", report.pods);
@@ -273,7 +274,7 @@ fn a_replacement_that_tolerates_and_prefers_the_failed_node_moves() {
 fn the_loss_of_most_nodes_waits_only_if_one_machine_remains() {
     let mut world = ControllerTestHarness::new();
     add_node(&mut world, "node-1", "a");
-    world.create(DEPLOYMENTS, workload("web", 1, json!({})));
+    world.create(DEPLOYMENTS, stateless(workload("web", 1, json!({}))));
     world.settle();
     add_node(&mut world, "node-2", "a");
     add_node(&mut world, "node-3", "b");
@@ -548,7 +549,7 @@ fn a_pod_moves_only_to_a_node_with_a_free_device() {
 #[test]
 fn a_returned_pod_moves_to_its_stand_in_which_keeps_its_service_up() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create(DEPLOYMENTS, deployment("web", 1));
+    world.create(DEPLOYMENTS, stateless(deployment("web", 1)));
     expose(&mut world, "web");
     world.settle();
     world.create(NODES, node("node-2"));

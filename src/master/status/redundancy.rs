@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use base::task;
-use control::maintenance::rebalance::{self, Concentration};
+use control::maintenance::rebalance::{self, Concentration, Hindrance};
 use problem::{Code, Problem};
 use state::State;
 use tokio::sync::Mutex;
@@ -41,13 +41,19 @@ impl RedundancyCheck {
 
 fn describe(all: &[Concentration]) -> Vec<Problem> {
     let remedies = [
-        (true, "Run `hactl cluster rebalance`"),
-        (false, "A new pod cannot start before the old one stops, so delete a pod to move it"),
+        (None, "Run `hactl cluster rebalance`"),
+        (Some(Hindrance::StopsFirst), "A new pod cannot start before the old one stops, so delete a pod to move it"),
+        (
+            Some(Hindrance::Undeclared),
+            "A move would delete a pod's local data. If that does no harm, annotate the workload with \
+             `hactl.io/stateless=true`",
+        ),
+        (Some(Hindrance::LocalData), "A pod that moves loses its local data, so save that before you delete one"),
     ];
 
     let mut notices = Vec::new();
-    for (can_rebalance, remedy) in remedies {
-        let mut matching = all.iter().filter(|found| found.can_rebalance == can_rebalance);
+    for (hindrance, remedy) in remedies {
+        let mut matching = all.iter().filter(|found| found.hindrance == hindrance);
         let examples = matching.by_ref().take(MAX_EXAMPLES).map(|Concentration { workload, node, .. }| {
             format!("{}/{}/{} on {node}", workload.resource, workload.namespace, workload.name)
         });
@@ -74,8 +80,13 @@ mod tests {
     fn a_rebalance_is_advised_only_for_a_workload_that_it_would_spread() {
         assert_eq!(describe(&[]), []);
 
-        for (can_rebalance, remedy) in [(true, "`hactl cluster rebalance`"), (false, "delete a pod")] {
-            let found = Concentration { workload: DEPLOYMENTS.key("shop", "web"), node: "a".into(), can_rebalance };
+        for (hindrance, remedy) in [
+            (None, "`hactl cluster rebalance`"),
+            (Some(Hindrance::StopsFirst), "delete a pod"),
+            (Some(Hindrance::Undeclared), "hactl.io/stateless"),
+            (Some(Hindrance::LocalData), "save that"),
+        ] {
+            let found = Concentration { workload: DEPLOYMENTS.key("shop", "web"), node: "a".into(), hindrance };
             let [notice] = <[Problem; 1]>::try_from(describe(&[found])).expect("one notice");
             assert_eq!(notice.code, Code::ReplicasNotSpread);
             assert!(notice.message.contains("deployments/shop/web on a"), "{notice:?}");

@@ -9,7 +9,7 @@ use state::resource::{DEPLOYMENTS, JOBS, NODES, PODS, PRIORITY_CLASSES, REPLICA_
 use crate::failover::health::NodeLivenessObservations;
 use crate::failover::outage;
 use crate::failover::replica::{self, Mark};
-use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, stateless, with};
 use crate::node::JOIN_TOKEN_LABEL;
 use crate::object::header::PodHeader;
 
@@ -57,7 +57,7 @@ fn the_pods_of_an_isolated_ready_node_have_one_stand_in_until_its_repair() {
         [("unreachable", true, [1, 1]), ("large-packets", false, [1, 0]), ("packet-loss", true, [1, 0])]
     {
         let mut world = ControllerTestHarness::with_nodes(1);
-        world.create(DEPLOYMENTS, deployment("web", 1));
+        world.create(DEPLOYMENTS, stateless(deployment("web", 1)));
         world.settle();
         let original = world.pods()[0].0.clone();
         if has_other_node {
@@ -77,12 +77,12 @@ fn the_pods_of_an_isolated_ready_node_have_one_stand_in_until_its_repair() {
 #[test]
 fn nodes_that_joined_with_a_token_get_no_stand_in_for_an_older_pod_of_a_ready_node() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create(DEPLOYMENTS, deployment("older", 1));
+    world.create(DEPLOYMENTS, stateless(deployment("older", 1)));
     world.settle();
     let second = world.create(NODES, node("node-2"));
     world.edit(&second, |node| node["metadata"]["labels"][JOIN_TOKEN_LABEL] = json!("a"));
     world.change(&second, "spec.unschedulable", true.into());
-    world.create(DEPLOYMENTS, deployment("newer", 1));
+    world.create(DEPLOYMENTS, stateless(deployment("newer", 1)));
     world.settle();
     world.change(&second, "spec.unschedulable", false.into());
 
@@ -116,7 +116,7 @@ fn a_lost_pod_does_not_repel_its_replacement() {
     world.change(&Key::node("node-1"), "metadata.labels.rack", "a".into());
     let term = json!({"topologyKey": "rack", "labelSelector": {"matchLabels": {"app": "web"}}});
     let affinity = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
-    world.create(DEPLOYMENTS, with(deployment("web", 1), "spec.template.spec.affinity", affinity));
+    world.create(DEPLOYMENTS, with(stateless(deployment("web", 1)), "spec.template.spec.affinity", affinity));
     world.settle();
     world.create(NODES, with(node("node-2"), "metadata.labels.rack", "a".into()));
 
@@ -130,7 +130,7 @@ fn a_replacement_preempts_a_pod_without_a_controller_only_when_the_lost_pod_is_e
     world.create(PRIORITY_CLASSES, json!({"metadata": {"name": "high"}, "value": 10}));
     let large = json!({"containers": [{"name": "c", "image": "i", "resources": {"requests": {"cpu": "3"}}}]});
     let urgent = with(large.clone(), "priorityClassName", "high".into());
-    world.create(DEPLOYMENTS, with(deployment("web", 1), "spec.template.spec", urgent));
+    world.create(DEPLOYMENTS, with(stateless(deployment("web", 1)), "spec.template.spec", urgent));
     world.settle();
     world.create(NODES, node("node-2"));
     world.create(PODS, pod("bare", large));
@@ -198,7 +198,7 @@ fn a_stand_in_preempts_only_when_its_original_is_deleted() {
     world.create(PRIORITY_CLASSES, json!({"metadata": {"name": "high"}, "value": 10}));
     let large = json!({"containers": [{"name": "c", "image": "i", "resources": {"requests": {"cpu": "3"}}}]});
     let urgent = with(large.clone(), "priorityClassName", "high".into());
-    world.create(DEPLOYMENTS, with(deployment("web", 1), "spec.template.spec", urgent));
+    world.create(DEPLOYMENTS, with(stateless(deployment("web", 1)), "spec.template.spec", urgent));
     world.settle();
     let original = world.pods().remove(0).0;
     world.create(NODES, node("node-2"));
@@ -224,7 +224,7 @@ fn an_ephemeral_claim_is_exempt_while_its_pod_is_lost() {
             "resources": {"requests": {"storage": "1Gi"}}});
         let volumes = json!([{"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}}]);
         let selector = if fits_elsewhere { json!({}) } else { json!({"kubernetes.io/hostname": "node-1"}) };
-        let web = with(deployment("web", 1), "spec.template.spec.volumes", volumes);
+        let web = with(stateless(deployment("web", 1)), "spec.template.spec.volumes", volumes);
         world.create(DEPLOYMENTS, with(web, "spec.template.spec.nodeSelector", selector));
         fail_over(&mut world);
         assert_eq!(pods_on(&world, "node-2", "web"), usize::from(fits_elsewhere));
@@ -264,7 +264,7 @@ fn the_advised_taint_releases_a_stateful_pod_that_is_not_terminating() {
 #[test]
 fn a_waiting_workload_does_not_take_the_quota_of_a_lost_pod() {
     let mut world = cluster_with_quota(json!({"pods": "1"}));
-    world.create(DEPLOYMENTS, deployment("web", 1));
+    world.create(DEPLOYMENTS, stateless(deployment("web", 1)));
     world.settle();
     world.create(NODES, node("node-2"));
     world.silence("node-1", true);

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use objects::kinds::Role;
+use objects::kinds::annotations::STATELESS;
 use objects::local_data::SAFE_TO_EVICT;
 use serde_json::{Value, json};
 use state::resource::{
-    CONFIG_MAPS, DEPLOYMENTS, DISRUPTION_BUDGETS, ENDPOINT_SLICES, JOBS, NODES, PODS, REPLICA_SETS,
+    AUTOSCALERS, CONFIG_MAPS, DEPLOYMENTS, DISRUPTION_BUDGETS, ENDPOINT_SLICES, JOBS, NODES, PODS, REPLICA_SETS,
     REPLICATION_CONTROLLERS, SERVICES, STATEFUL_SETS,
 };
 use state::{Key, Resource};
@@ -14,8 +15,9 @@ use state::{Key, Resource};
 use crate::cluster_settings;
 use crate::failover::health::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
 use crate::failover::health::{DEGRADED, UNSTEADY};
+use crate::failover::outage;
 use crate::failover::replica::{self, Mark};
-use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, stateless, with};
 use crate::object::header::PodHeader;
 use crate::object::json;
 
@@ -28,7 +30,12 @@ struct Cluster {
 }
 
 impl Cluster {
+    /// Creates the cluster with a workload that is declared as stateless.
     fn new(resource: Resource<'_>, object: Value) -> Self {
+        Self::undeclared(resource, stateless(object))
+    }
+
+    fn undeclared(resource: Resource<'_>, object: Value) -> Self {
         let mut world = ControllerTestHarness::with_nodes(1);
         let workload = world.create(resource, object);
         world.create(SERVICES, named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
@@ -75,6 +82,11 @@ impl Cluster {
         self.world.broken_images.clear();
         assert_eq!(self.fail(), "lost");
         self
+    }
+
+    fn declare(&mut self, key: &Key, value: &str) {
+        self.world.edit(key, |object| json::set_entry(object, "metadata.annotations", STATELESS, value.into()));
+        self.world.settle();
     }
 
     fn delete_service(&mut self) {
@@ -213,27 +225,85 @@ fn serving(cluster: &mut Cluster) -> Vec<String> {
 }
 
 #[test]
-fn the_only_replica_gets_no_stand_in_if_it_keeps_local_data() {
-    let spec = pod("", empty_dir("/data"))["spec"].take();
-    let set = with(deployment("web", 1), "spec.template.spec", spec);
-    let controller = with(set.clone(), "spec.selector", json!({"app": "web"}));
-    for (resource, object) in [(DEPLOYMENTS, set.clone()), (REPLICA_SETS, set), (REPLICATION_CONTROLLERS, controller)] {
-        let mut cluster = Cluster::new(resource, named("web", object["spec"].clone()));
-        assert_eq!(cluster.fail(), "not ready", "{resource:?}");
-        let why = cluster.explain_original();
-        assert!(why.contains("the only replica") && why.contains(SAFE_TO_EVICT), "{why}");
-
-        assert_eq!(cluster.after(290), "not ready", "{resource:?}");
-        assert_eq!(cluster.counts(), (0, 1), "{resource:?}");
-        cluster.reconnect();
-        assert_eq!(cluster.after(1), "ready", "{resource:?}");
+fn a_pod_overlaps_only_if_its_owner_has_declared_that_safe() {
+    let web =
+        |replicas, spec: Value| with(deployment("web", replicas), "spec.template.spec", pod("", spec)["spec"].take());
+    let on_host = || with(empty_dir("/data"), "volumes", json!([{"name": "v", "hostPath": {"path": "/srv"}}]));
+    let kept = with(web(2, json!({})), "spec.template.metadata.annotations", json!({SAFE_TO_EVICT: "false"}));
+    // The workload, its annotation, that of its namespace, and whether the pod gets a stand-in.
+    for (workload, own, inherited, overlaps) in [
+        (web(1, json!({})), None, None, false),
+        (web(1, empty_dir("/tmp")), None, None, false),
+        (web(2, json!({})), None, None, true),
+        (web(2, empty_dir("/tmp")), None, None, true),
+        (web(2, empty_dir("/data")), None, None, false),
+        (web(1, empty_dir("/data")), Some("true"), None, true),
+        (web(1, json!({})), None, Some("true"), true),
+        (web(1, json!({})), Some("true"), Some("false"), true),
+        (web(2, json!({})), Some("false"), Some("true"), false),
+        (web(2, json!({})), None, Some("false"), false),
+        (web(2, on_host()), Some("true"), None, false),
+        (kept, Some("true"), None, false),
+        (with(web(2, json!({})), "spec.strategy", json!({"type": "Recreate"})), Some("true"), None, false),
+    ] {
+        let mut cluster = Cluster::undeclared(DEPLOYMENTS, workload.clone());
+        for (key, value) in [(cluster.workload.clone(), own), (Key::namespace("default"), inherited)] {
+            value.into_iter().for_each(|value| cluster.declare(&key, value));
+        }
+        let expected = if overlaps { "lost" } else { "not ready" };
+        assert_eq!(cluster.fail(), expected, "{own:?} {inherited:?} {workload}");
     }
 }
 
 #[test]
-fn the_only_replica_gets_a_stand_in_if_it_has_only_scratch_space() {
-    let mut cluster = Cluster::with_stand_in(empty_dir("/tmp"));
-    assert_eq!(serving(&mut cluster), ["node-2"]);
+fn an_undeclared_pod_waits_and_the_advised_annotation_starts_its_stand_in() {
+    let spec = deployment("web", 1)["spec"].take();
+    let controller = with(spec.clone(), "selector", json!({"app": "web"}));
+    for (resource, kind, spec) in [
+        (DEPLOYMENTS, "deployment", spec.clone()),
+        (REPLICA_SETS, "replicaset", spec),
+        (REPLICATION_CONTROLLERS, "replicationcontroller", controller),
+    ] {
+        let mut cluster = Cluster::undeclared(resource, named("web", spec));
+        assert_eq!(cluster.fail(), "not ready", "{kind}");
+        assert_eq!(cluster.after(100), "not ready", "{kind}");
+        assert_eq!(cluster.counts(), (0, 1), "{kind}");
+
+        let command = format!("`kubectl annotate {kind} web -n default {STATELESS}=true`");
+        let why = cluster.explain_original();
+        assert!(why.contains("it is the only replica") && why.contains(&command), "{why}");
+        let problems = outage::problems(&cluster.world.state);
+        assert!(problems[0].consequences.iter().any(|one| one.remedy.contains(&command)), "{problems:?}");
+
+        cluster.declare(&cluster.workload.clone(), "true");
+        assert_eq!(cluster.after(0), "lost", "{kind}");
+        assert_eq!(cluster.counts(), (1, 1), "the annotation replaces no pod");
+    }
+}
+
+#[test]
+fn an_autoscaler_that_may_add_a_replica_allows_an_overlap() {
+    for (kind, name, max, expected) in [
+        ("Deployment", "web", 2, "lost"),
+        ("Deployment", "web", 1, "not ready"),
+        ("Deployment", "web2", 2, "not ready"),
+        ("StatefulSet", "web", 2, "not ready"),
+    ] {
+        let mut cluster = Cluster::undeclared(DEPLOYMENTS, deployment("web", 1));
+        assert_eq!(cluster.fail(), "not ready");
+        let target = json!({"apiVersion": "apps/v1", "kind": kind, "name": name});
+        cluster.world.create(AUTOSCALERS, named("scaler", json!({"scaleTargetRef": target, "maxReplicas": max})));
+        assert_eq!(cluster.after(0), expected, "{kind} {name} {max}");
+    }
+}
+
+#[test]
+fn a_withdrawn_declaration_ends_an_overlap_in_favour_of_the_original() {
+    let mut cluster = Cluster::with_data();
+    cluster.declare(&cluster.workload.clone(), "false");
+    cluster.reconnect_unsteady();
+    assert_eq!(cluster.after(3), "ready");
+    assert_eq!(serving(&mut cluster), ["node-1", "node-1"]);
 }
 
 #[test]
@@ -241,7 +311,7 @@ fn a_stand_in_is_an_ordinary_endpoint_beside_its_original() {
     let mut cluster = Cluster::with_data();
     assert_eq!(serving(&mut cluster), ["node-2", "node-2"]);
 
-    cluster.reconnect_unsteady();
+    cluster.reconnect();
     assert_eq!(serving(&mut cluster), ["node-1", "node-1", "node-2", "node-2"]);
     assert_eq!(cluster.after(10), "ready");
     assert_eq!(serving(&mut cluster), ["node-1", "node-1"]);
@@ -296,20 +366,17 @@ fn a_rebooted_pod_without_probes_gets_time_to_start() {
 }
 
 #[test]
-fn an_original_that_is_never_ready_again_stays_only_for_its_data() {
-    for (mut cluster, outcome, pods) in
-        [(Cluster::with_stand_in(empty_dir("/tmp")), "deleted", 1), (Cluster::with_data(), "not ready", 2)]
-    {
-        cluster.reconnect();
-        assert_eq!(cluster.after(5), "returned");
-        cluster.report_restart("False");
-        assert_eq!([290, 10].map(|seconds| cluster.after(seconds)), ["returned", outcome]);
-        assert_eq!(cluster.counts(), (0, pods));
-    }
+fn an_original_that_is_never_ready_again_gives_way_to_its_stand_in() {
+    let mut cluster = Cluster::with_stand_in(json!({}));
+    cluster.reconnect();
+    assert_eq!(cluster.after(5), "returned");
+    cluster.report_restart("False");
+    assert_eq!([290, 10].map(|seconds| cluster.after(seconds)), ["returned", "deleted"]);
+    assert_eq!(cluster.counts(), (0, 1));
 }
 
 #[test]
-fn a_pod_without_data_leaves_an_unsteady_machine_once_its_stand_in_serves() {
+fn a_pod_leaves_an_unsteady_machine_once_its_stand_in_serves() {
     let probed = json!({"containers": [{"name": "c", "image": "i", "readinessProbe": {"tcpSocket": {"port": 80}}}]});
     for (spec, expected) in [(probed, ["deleted"; 2]), (json!({}), ["returned", "deleted"])] {
         let mut cluster = Cluster::with_stand_in(spec);
@@ -531,7 +598,9 @@ fn pods_that_cannot_overlap_get_300_seconds() {
 #[test]
 fn its_own_toleration_or_an_out_of_service_node_evicts_a_pod_early() {
     let spec = with(job_spec(json!({})), "template.spec.tolerations", tolerations(5));
-    assert_eq!(Cluster::new(JOBS, named("job", spec)).fail(), "deleted");
+    let mut cluster = Cluster::new(JOBS, named("job", spec));
+    cluster.fail();
+    assert_eq!([43, 2].map(|seconds| cluster.after(seconds)), ["not ready", "deleted"], "as on Kubernetes");
 
     let mut cluster = Cluster::new(PODS, pod("bare", json!({})));
     let taints = json!([{"key": OUT_OF_SERVICE, "effect": "NoSchedule"}]);
@@ -562,7 +631,9 @@ fn a_bare_pod_is_evicted_after_its_own_toleration() {
     let any_taint = json!({"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
     let both = [NOT_READY, UNREACHABLE].map(|key| with(any_taint.clone(), "key", key.into()));
     for own in [tolerations(5), json!([any_taint]), json!(both)] {
-        assert_eq!(Cluster::new(PODS, pod("bare", json!({"tolerations": own}))).fail(), "deleted");
+        let mut cluster = Cluster::new(PODS, pod("bare", json!({"tolerations": own})));
+        cluster.fail();
+        assert_eq!([43, 2].map(|seconds| cluster.after(seconds)), ["not ready", "deleted"]);
     }
 }
 
@@ -656,13 +727,12 @@ fn a_move_is_final_only_after_a_heartbeat_from_the_machine_of_the_stand_in() {
 
 #[test]
 fn the_explanation_of_a_lost_pod_names_its_stand_in_and_says_when_the_pod_stays() {
-    for (cluster, needs_steady_node) in [(Cluster::with_stand_in(json!({})), true), (Cluster::with_data(), false)] {
-        let why = cluster.explain_original();
-        assert!(why.contains(&format!("{} is Ready on node node-2", cluster.replacement().name)), "{why}");
-        assert_eq!(why.contains("and is steady"), needs_steady_node, "{why}");
-        let time = cluster.world.now + Duration::from_secs(345 - 6);
-        assert!(why.contains(&format!("Otherwise it is evicted at about {time}")), "{why}");
-    }
+    let cluster = Cluster::with_stand_in(json!({}));
+    let why = cluster.explain_original();
+    assert!(why.contains(&format!("{} is Ready on node node-2", cluster.replacement().name)), "{why}");
+    assert!(why.contains("returns in time and is steady"), "{why}");
+    let time = cluster.world.now + Duration::from_secs(345 - 6);
+    assert!(why.contains(&format!("Otherwise it is evicted at about {time}")), "{why}");
 }
 
 #[test]
@@ -670,7 +740,7 @@ fn a_pod_without_a_stand_in_is_evicted_when_its_explanation_says() {
     let impatient = with(job_spec(json!({})), "template.spec.tolerations", tolerations(60));
     for (mut cluster, seconds, advice) in [
         (Cluster::new(PODS, pod("bare", json!({}))), 345, "nothing replaces it"),
-        (Cluster::new(JOBS, named("job", impatient)), 60, "kubectl delete pod"),
+        (Cluster::new(JOBS, named("job", impatient)), 105, "kubectl delete pod"),
         (Cluster::with_field("spec.strategy", json!({"type": "Recreate"})), 345, "kubectl delete pod"),
     ] {
         let time = cluster.world.cx().now + Duration::from_secs(seconds);

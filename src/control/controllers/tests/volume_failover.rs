@@ -19,6 +19,7 @@ use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::object::header::PodHeader;
 use crate::object::json;
 use crate::storage::csi;
+use crate::vendors::longhorn;
 use crate::what_if::{self, FailureTarget, MasterPlacement, PodOutcome};
 
 const DRIVER: &str = "csi.example.com";
@@ -169,7 +170,18 @@ impl Cluster {
     }
 
     /// Returns the warnings about at-most-once pods that a client gets for a write.
-    fn warnings(&self, resource: Resource<'_>, mut object: Value, old: Option<&Value>) -> String {
+    fn warnings(&self, resource: Resource<'_>, object: Value, old: Option<&Value>) -> String {
+        let warnings = self.admit(resource, object, old, admission::diagnostics).warnings;
+        warnings.into_iter().filter(|warning| warning.contains(AT_MOST_ONCE)).collect()
+    }
+
+    fn admit<T>(
+        &self,
+        resource: Resource<'_>,
+        mut object: Value,
+        old: Option<&Value>,
+        stage: fn(&AdmissionRequest<'_>, &state::State) -> T,
+    ) -> T {
         let request = AdmissionRequest {
             kind: ServedKindSet::builtin().by_resource(resource.group, resource.name).expect("a kind"),
             subresource: "",
@@ -182,8 +194,7 @@ impl Cluster {
             settings: &self.world.settings,
             services: &self.world.services,
         };
-        let warnings = admission::diagnostics(&request, &self.world.state).warnings;
-        warnings.into_iter().filter(|warning| warning.contains(AT_MOST_ONCE)).collect()
+        stage(&request, &self.world.state)
     }
 }
 
@@ -517,14 +528,32 @@ fn nfs_version_3_has_a_fence_only_without_locks_on_the_server() {
 }
 
 #[test]
-fn a_lease_that_outlasts_the_replica_timeout_of_longhorn_is_warned_of() {
-    let longhorn = crate::vendors::longhorn::DRIVER;
-    for (driver, seconds, is_warned) in [(longhorn, 7, false), (longhorn, 8, true), (DRIVER, 8, false)] {
-        let (mut cluster, _) = Cluster::with_writer("statefulsets", csi_source(driver), RWO);
+fn a_lease_that_outlasts_the_replica_timeout_of_longhorn_is_rejected_or_dropped() {
+    // The driver, the lease, Longhorn's setting, and whether a failover is safe.
+    for (driver, seconds, timeout, is_safe) in [
+        (longhorn::DRIVER, 7, None, true),
+        (longhorn::DRIVER, 8, None, false),
+        (longhorn::DRIVER, 20, Some("30"), true),
+        (longhorn::DRIVER, 20, Some(r#"{"v1":"30","v2":"20"}"#), false),
+        (longhorn::DRIVER, 8, Some("soon"), false),
+        (DRIVER, 8, None, true),
+    ] {
+        let mut cluster = Cluster::new(csi_source(driver), RWO);
+        if let Some(timeout) = timeout {
+            cluster.world.define(longhorn::SETTINGS, "Setting");
+            let setting = with(named("engine-replica-timeout", json!({})), "value", timeout.into());
+            cluster.world.create(longhorn::SETTINGS, setting);
+        }
+        cluster.world.settings.node_monitor_grace_period = Duration::from_secs(seconds);
+        cluster.world.create(CLAIMS, claim(RWO));
+        let writer = cluster.start("statefulsets", workload(claim_volumes()));
+        assert_eq!(cluster.has_lease(&writer), is_safe, "a default lease of {seconds} s, {timeout:?}");
+        assert_eq!(cluster.warnings(STORAGE_CLASSES, class("other", driver), None).is_empty(), is_safe);
+
         let annotations = json!({"hactl.io/grant-seconds": format!("{seconds}")});
         let leased = with(workload(claim_volumes()), "spec.template.metadata.annotations", annotations);
-        assert_eq!(cluster.warnings(STATEFUL_SETS, leased, None).contains("Longhorn"), is_warned);
-        cluster.world.settings.node_monitor_grace_period = Duration::from_secs(seconds);
-        assert_eq!(cluster.warnings(STORAGE_CLASSES, class("other", driver), None).contains("Longhorn"), is_warned);
+        let validate = |old| cluster.admit(STATEFUL_SETS, leased.clone(), old, admission::validate);
+        assert_eq!(validate(None).is_ok(), is_safe, "{seconds} s, {timeout:?}");
+        assert!(validate(Some(&leased)).is_ok(), "a stored workload can still be changed");
     }
 }

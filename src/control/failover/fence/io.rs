@@ -27,11 +27,11 @@ use state::{Key, Record, State};
 
 use crate::cloud_resources::journal;
 use crate::failover::fence::lease;
-use crate::object::header::{AttachmentHeader, ClaimHeader, CsiDriverHeader, VolumeHeader};
+use crate::object::header::{AttachmentHeader, ClaimHeader, CsiDriverHeader, PodHeader, VolumeHeader};
 use crate::object::record;
 use crate::storage;
 use crate::storage::csi::{self, CsiVolume};
-use crate::vendors::longhorn;
+use crate::vendors::{self, longhorn};
 
 /// What keeps a failed node from writing to a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +69,11 @@ pub(crate) enum NoFence {
     Unreported(String),
     #[error("fencing NFSv3 would break the node's locks on that server; mount it with nfsvers=4.1 or nolock")]
     NfsLocks,
+    #[error(
+        "a node that is cut off acknowledges writes that are then lost, because the lease of {lease_seconds} s does not \
+         end before driver {driver} gives up its other replicas, after {limit_seconds} s"
+    )]
+    LeaseTooLong { driver: String, lease_seconds: u64, limit_seconds: u64 },
     #[error("hactl knows of none for its type")]
     UnknownType,
     #[error("an object that describes it is missing or damaged")]
@@ -180,6 +185,25 @@ pub(crate) fn check_kernel(name: &str, node: &Record) -> Result<(), NoFence> {
         Some(false) => Err(NoFence::Kernel(name.into())),
         None => Err(NoFence::Unreported(name.into())),
     }
+}
+
+/// Checks that a fencing lease of this duration ends while a volume of this CSI driver is still safe.
+///
+/// # Errors
+/// Fails if a failover is known to lose acknowledged writes.
+pub(crate) fn check_lease(state: &State, driver: &str, lease_seconds: u64) -> Result<(), NoFence> {
+    match vendors::write_alone_after(state, driver).map(|limit| limit.as_secs()) {
+        Some(limit_seconds) if lease_seconds >= limit_seconds => {
+            Err(NoFence::LeaseTooLong { driver: driver.into(), lease_seconds, limit_seconds })
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Returns the CSI driver of the PersistentVolume to which a pod's volume is bound.
+pub(crate) fn bound_driver<'a>(state: &'a State, namespace: &str, volume: &Volume) -> Option<&'a str> {
+    let claim = state.get(&storage::claim_key(namespace, claim_name(volume)?))?;
+    Some(VolumeHeader::new(state.get(&storage::volume_of(claim)?)?).driver())
 }
 
 /// Returns the fence of a volume with these `mountOptions`.
@@ -316,6 +340,11 @@ pub(crate) fn check_pod(state: &State, key: &Key, pod: &Record) -> Result<(), Un
             && let Some(node) = node
         {
             check_kernel(&pod.header.node, node).map_err(unfenced)?;
+        }
+        if let Some(seconds) = PodHeader::new(pod).fencing_lease_seconds()
+            && let Some(driver) = bound_driver(state, &key.namespace, volume)
+        {
+            check_lease(state, driver, seconds).map_err(unfenced)?;
         }
     }
     Ok(())

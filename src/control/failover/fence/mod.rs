@@ -40,8 +40,9 @@ pub mod opt_in;
 use state::{Key, Record, State};
 
 pub(crate) use self::io::{
-    DriverVolume, Fence, NoFence, UnfencedVolume, check_kernel, check_pod, claim_name, claims_to_detach,
-    is_detach_blocked, of_driver, of_persistent_volume, of_volume, with_mount_options, writable_volumes,
+    DriverVolume, Fence, NoFence, UnfencedVolume, bound_driver, check_kernel, check_lease, check_pod, claim_name,
+    claims_to_detach, is_detach_blocked, of_driver, of_persistent_volume, of_volume, with_mount_options,
+    writable_volumes,
 };
 use crate::storage;
 

@@ -7,7 +7,7 @@
 //! | the eviction of a pod that still serves there | `check_eviction` |
 //! | the end of a move, to a stand-in or for rebalancing | [`check_move`] |
 //! | the choice between an original and a stand-in that has a node | `is_proven_alive` |
-//! | descheduling without overlap, and the drain of an idle cloud machine | `check_optimization` |
+//! | descheduling without overlap | `check_optimization` |
 //! | the next node for a pod that has exhausted one | `back_off` |
 //!
 //! What users order does not pass it: a drain, a scale-down, their own `NoExecute` taints, preemption and a pod's own

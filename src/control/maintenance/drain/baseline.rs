@@ -1,4 +1,4 @@
-//! Records what a node served before its drain, so that a reboot waits for that to return, and for nothing else.
+//! Records what a node served before its drain, so that the drain waits for that to return, and for nothing else.
 //!
 //! **Invariant:** a status from before the reboot never counts as a return. No clocks are compared for that.
 
@@ -11,14 +11,21 @@ use serde::{Deserialize, Serialize};
 use state::resource::CSI_NODES;
 use state::{Key, Record, Revision, State};
 
+use super::decide::Purpose;
+use super::pod::pods_on;
 use crate::eviction;
 use crate::maintenance::workload::active_pods;
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{query, record};
 
-/// Node annotation with a [`Baseline`] as JSON.
-const ANNOTATION: &str = "hactl.io/reboot";
+/// Returns the Node annotation with a [`Baseline`] as JSON.
+fn annotation(purpose: Purpose) -> &'static str {
+    match purpose {
+        Purpose::Reboot => "hactl.io/reboot",
+        Purpose::Removal => "hactl.io/removal",
+    }
+}
 
 /// A node at the start of its drain.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -52,12 +59,6 @@ struct ServingWorkload {
 /// Returns the UID of a pod's controller, or its own if it has none.
 fn workload_uid(pod: &Record) -> &str {
     query::controller_of(pod).unwrap_or(&pod.header.uid)
-}
-
-/// Iterates over the pods of a node that have not finished, except static pods.
-pub fn pods_on<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key, &'a Record)> {
-    let pods = state.on_node(node).filter_map(|key| Some((key, &**state.get(key)?)));
-    pods.filter(|(_, pod)| !PodHeader::new(pod).is_finished() && !PodHeader::new(pod).is_mirror())
 }
 
 fn registered_drivers(state: &State, node: &str) -> Result<BTreeSet<String>, DecodeError> {
@@ -95,18 +96,18 @@ impl Baseline {
     }
 
     /// Reads the baseline of a Node. Returns `None` if it has none, or if a user has made it unreadable.
-    pub fn read(node: &Node) -> Option<Self> {
-        serde_json::from_str(typed::annotation(&node.metadata, ANNOTATION)?).ok()
+    pub fn read(node: &Node, purpose: Purpose) -> Option<Self> {
+        serde_json::from_str(typed::annotation(&node.metadata, annotation(purpose))?).ok()
     }
 
     /// Stores the baseline in a Node.
-    pub fn write(&self, node: &mut Node) {
-        typed::set_annotation(&mut node.metadata, ANNOTATION, serde_json::json!(self).to_string());
+    pub fn write(&self, node: &mut Node, purpose: Purpose) {
+        typed::set_annotation(&mut node.metadata, annotation(purpose), serde_json::json!(self).to_string());
     }
 
     /// Removes the baseline from a Node.
-    pub fn remove(node: &mut Node) {
-        typed::remove_annotation(&mut node.metadata, ANNOTATION);
+    pub fn remove(node: &mut Node, purpose: Purpose) {
+        typed::remove_annotation(&mut node.metadata, annotation(purpose));
     }
 
     /// Returns the number of pods that the controller with this UID had, or 0 if it did not serve on the node.
@@ -143,8 +144,8 @@ impl Baseline {
         Ok(driver.map(|driver| format!("the CSI driver {driver} is not registered again on {node}")))
     }
 
-    /// Returns a controller whose pod served the node and has not been replaced. Longhorn replaces an instance manager
-    /// only when the cordon is gone, and attaches no volume there before.
+    /// Returns a controller whose pod served the node and has not been replaced. A storage operator may do that
+    /// only when the cordon is gone, and attach no volume there before.
     fn controller_without_pod<'a>(&self, state: &'a State, node: &str) -> Option<&'a Key> {
         if NodeHeader::new(state.get(&Key::node(node))?).is_unschedulable() {
             return None;

@@ -3,9 +3,11 @@
 use objects::typed;
 use state::{Key, Record, State};
 
-use super::{FAILED_REBALANCE, MAX_MOVES, NODE_FAILED, evict, has_elapsed, warn_of_failure};
+use super::{FAILED_REBALANCE, MAX_MOVES, NODE_FAILED, warn_of_failure};
 use crate::failover::gate::{self, Refusal};
 use crate::failover::replica;
+use crate::maintenance::evict::evict;
+use crate::maintenance::has_elapsed;
 use crate::maintenance::workload::{Failure, Workload, is_on_ready_node};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, quarantine, query, record, write};

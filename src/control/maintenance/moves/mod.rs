@@ -6,7 +6,7 @@
 //!                                              └─▶ otherwise: unmark it, and note the failure on the ReplicaSet
 //! ```
 //!
-//! Both notes are stored, so a new leader continues a move. A pod that cannot run beside its replacement is evicted
+//! Both notes are stored, so a new leader continues a move. A pod that may not run beside its replacement is evicted
 //! first, and only if it has the annotation.
 //!
 //! **Invariant:** one pod of a controller moves at a time, and only if all of that controller's pods are ready. It is
@@ -26,25 +26,25 @@ use objects::{meta, typed};
 use state::{Key, Record, State};
 
 pub(super) use self::obstacle::Obstacle;
+use super::evict::{COMPONENT, evict};
+use super::has_elapsed;
 use super::workload::{Workload, public_key};
 use crate::failover::gate;
 use crate::failover::replica::{self, Mark};
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{conditions, event, json, quarantine, query, record, write};
+use crate::object::{conditions, event, json, quarantine, query, record};
 use crate::scheduler::better_node::MAX_MOVES;
 use crate::scheduler::node::PodInfo;
 use crate::scheduler::pod::PodBeingScheduled;
 use crate::scheduler::{MAX_PASS_COST, Scheduler, attempt_cost};
-use crate::{ReconcileContext, WriteBatch, eviction, storage, timers};
+use crate::{ReconcileContext, WriteBatch};
 
-/// The source of the descheduler's Events.
-const COMPONENT: &str = "default-scheduler";
 /// Maximum number of pods whose workloads one round examines. Each round starts at a random node.
 const MAX_PODS_EXAMINED: usize = 500;
 /// Time for which a node must have been Ready before pods move to it automatically.
 const MIN_NODE_READY_MS: i64 = 60_000;
 /// Time after a failed move in which no pod of that workload moves automatically.
-const BACKOFF_MS: i64 = 30 * 60_000;
+pub(super) const BACKOFF_MS: i64 = 30 * 60_000;
 /// The one reason for giving up that causes no back-off, because the workload must spread when the node returns.
 const NODE_FAILED: &str = "NodeFailed";
 /// The reason of any other failed move, and of the Events about all of them.
@@ -106,9 +106,6 @@ impl Scheduler {
             workload.pods.retain(|(_, pod)| PodHeader::new(pod).allows_descheduling());
         }
         let planned = self.find_move(state, &workload)?;
-        if !planned.info.deschedule && !storage::local_data(state, planned.key, planned.current).ok()?.is_empty() {
-            return None;
-        }
         let target = state.get(&Key::node(&self.cache.nodes[planned.to].name))?;
         let target = record::decode_or_skip::<Node>(target)?;
         let ready_since_ms = typed::time_ms(&conditions::find_on_node(&target, "Ready")?.last_transition_time);
@@ -221,25 +218,4 @@ fn warn_of_failure(
     let key = public_key(state, workload.key, workload.current);
     let subject = event::subject(key, state.get(key)?, cx)?;
     event::warn_once(state, &subject, (COMPONENT, FAILED_REBALANCE), message, cx)
-}
-
-pub(super) fn has_elapsed(since_ms: i64, delay_ms: i64, cx: &ReconcileContext) -> bool {
-    delay_ms == 0 || timers::delay_end_ms(since_ms, delay_ms, cx.now_ms()) <= cx.now_ms()
-}
-
-/// Returns the eviction of a pod, or `None` while its PodDisruptionBudget forbids it. `reason` ends the Event.
-pub(super) fn evict(
-    state: &State,
-    key: &Key,
-    current: &Record,
-    reason: &str,
-    cx: &mut ReconcileContext,
-) -> Option<WriteBatch> {
-    let charge = eviction::decrement_budget(state, key, current, cx).ok()?;
-    let evicted = write::delete_with(key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
-
-    let message = format!("Evicted from node {}: {reason}", current.header.node);
-    let subject = event::subject(key, current, cx)?;
-    let recorded = event::record_normal_event(state, &subject, (COMPONENT, "Descheduled"), &message, cx);
-    Some(evicted.and(charge).and(recorded))
 }

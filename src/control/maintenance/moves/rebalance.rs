@@ -7,6 +7,7 @@ use state::{Key, Record, Resource, State};
 
 use super::Move;
 use super::obstacle::Obstacle;
+use crate::failover::replica::{self, OverlapError};
 use crate::maintenance::workload::{Workload, active_pods, public_key};
 use crate::object::header::NodeHeader;
 use crate::scheduler::{MAX_PASS_COST, Scheduler};
@@ -16,7 +17,6 @@ use crate::{ReconcileContext, WriteBatch, storage};
 const CONTROLLERS: [Resource<'static>; 3] = [REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS];
 /// Maximum work of the search for moves in one report, in bytes parsed.
 const MAX_REPORT_COST: u64 = 4 * MAX_PASS_COST;
-const NO_OVERLAP: &str = "a new pod cannot start before the old one stops; delete a pod to move it";
 const NO_BETTER_NODE: &str = "all replicas run on one node, but no other node suits them or they may not move";
 
 /// The workloads to rebalance.
@@ -77,8 +77,43 @@ pub struct Concentration {
     pub workload: Key,
     /// The name of the node.
     pub node: String,
-    /// Whether [`start`] would move one of its pods.
-    pub can_rebalance: bool,
+    /// Why [`start`] would move none of its pods.
+    pub hindrance: Option<Hindrance>,
+}
+
+/// Why a pod that another node suits better may not overlap with its replacement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hindrance {
+    /// It has no local data, so a user can move it by deleting it.
+    StopsFirst,
+    /// It has local data, which its owner can give up with the annotation `hactl.io/stateless`.
+    Undeclared,
+    /// It has local data, and that annotation would not let it overlap.
+    LocalData,
+}
+
+impl Hindrance {
+    fn of(state: &State, planned: &Move<'_>) -> Self {
+        if storage::local_data(state, planned.key, planned.current).is_ok_and(|data| data.is_empty()) {
+            return Self::StopsFirst;
+        }
+        match replica::check_overlap(state, planned.key, planned.current) {
+            Err(OverlapError::Undeclared { .. }) => Self::Undeclared,
+            Ok(()) | Err(_) => Self::LocalData,
+        }
+    }
+
+    /// Returns a clause about the workload, with the remedy if there is a safe one.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::StopsFirst => "a new pod cannot start before the old one stops; delete a pod to move it",
+            Self::Undeclared => {
+                "a move would delete a pod's local data; if that does no harm, annotate the workload with \
+                 hactl.io/stateless=true"
+            }
+            Self::LocalData => "a pod that moves loses its local data, so none is moved",
+        }
+    }
 }
 
 /// Returns the controllers in the scope that have several pods.
@@ -152,7 +187,7 @@ impl<'a> Planner<'a> {
                 Some(Obstacle::Busy) => Outcome::Waiting,
                 Some(Obstacle::Refused(reason)) => Outcome::Failed(reason),
             },
-            (Some(_), None) => Outcome::Skipped(NO_OVERLAP),
+            (Some(planned), None) => Outcome::Skipped(Hindrance::of(self.state, &planned).reason()),
             (Some(_), Some(instability)) => Outcome::Skipped(instability),
             (None, _) if self.report.is_truncated || !is_on_one_node(self.state, workload.current) => return None,
             (None, _) => Outcome::Skipped(NO_BETTER_NODE),
@@ -189,20 +224,8 @@ pub fn plan(state: &State, scope: &Scope) -> Report {
 
 /// Starts the next move of each workload whose last one has not failed. The leader finishes them.
 pub fn start(state: &State, scope: &Scope, cx: &mut ReconcileContext) -> Report {
-    start_moves(state, workloads(state, controllers(state, scope)).collect(), cx)
-}
-
-/// Like [`start`] for the whole cluster, but leaves out the workloads whose pods would lose local data.
-pub fn start_stateless(state: &State, cx: &mut ReconcileContext) -> Report {
-    let is_stateless = |key: &Key, pod: &Record| storage::local_data(state, key, pod).is_ok_and(|data| data.is_empty());
-    let mut selected = Vec::from_iter(workloads(state, controllers(state, &Scope::Cluster)));
-    selected.retain(|workload| workload.pods.iter().all(|(key, pod)| is_stateless(key, pod)));
-    start_moves(state, selected, cx)
-}
-
-fn start_moves<'a>(state: &'a State, selected: Vec<Workload<'a>>, cx: &mut ReconcileContext) -> Report {
     let mut planner = Planner::new(state);
-    for workload in selected {
+    for workload in workloads(state, controllers(state, scope)) {
         if let Some((_, failure)) = workload.failure() {
             planner.add(&workload, Outcome::Failed(failure.message.to_owned()), None);
             continue;
@@ -246,7 +269,7 @@ pub fn concentrations(state: &State) -> Vec<Concentration> {
             found.push(Concentration {
                 workload: public_key(state, workload.key, workload.current).clone(),
                 node: planner.scheduler.cache.nodes[planned.from].name.clone(),
-                can_rebalance: planned.can_overlap,
+                hindrance: if planned.can_overlap { None } else { Some(Hindrance::of(state, &planned)) },
             });
         }
     }

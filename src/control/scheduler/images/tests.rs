@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use state::Key;
 use state::resource::{DEPLOYMENTS, EVENTS, JOBS, NODES, PODS, SECRETS};
 
-use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, stateless, with};
 use crate::images::{self, ImageRecord};
 use crate::node::JOIN_TOKEN_LABEL;
 use crate::node::placement::ZONE;
@@ -42,7 +42,7 @@ impl Cluster {
     }
 
     fn deploy(&mut self, replicas: i64, spec: Value) -> Key {
-        let object = with(deployment("web", replicas), "spec.template.spec", pod("", spec)["spec"].take());
+        let object = with(stateless(deployment("web", replicas)), "spec.template.spec", pod("", spec)["spec"].take());
         let key = self.world.create(DEPLOYMENTS, object);
         self.run(2);
         key

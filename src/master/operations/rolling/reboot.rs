@@ -12,8 +12,8 @@
 use std::time::Duration;
 
 use control::ReconcileContext;
-use control::maintenance::drain::{self, Progress};
-use control::maintenance::rebalance::{self, Outcome};
+use control::maintenance::drain::{self, Progress, Purpose};
+use control::maintenance::rebalance::{self, Outcome, Scope};
 use state::State;
 
 use super::decide::{Decision, Step, watched};
@@ -45,7 +45,7 @@ impl PodWork {
     /// Plans one step, at a cost proportional to all pods. The reboot began at `started_ms`, in Unix milliseconds.
     pub fn step(&self, state: &State, started_ms: i64, cx: &mut ReconcileContext) -> Progress {
         let result = match self {
-            Self::Drain(machine) => drain::step(state, &machine.name, started_ms, cx),
+            Self::Drain(machine) => drain::step(state, &machine.name, Purpose::Reboot, started_ms, cx),
             Self::Resume(machine) => drain::resume(state, &machine.name, cx),
             Self::Uncordon(machine) => drain::uncordon(state, &machine.name, cx),
             Self::Rebalance => Ok(rebalance_step(state, cx)),
@@ -56,7 +56,7 @@ impl PodWork {
 
 fn rebalance_step(state: &State, cx: &mut ReconcileContext) -> Progress {
     let mut progress = Progress::default();
-    for entry in rebalance::start_stateless(state, cx).entries {
+    for entry in rebalance::start(state, &Scope::Cluster, cx).entries {
         if matches!(entry.outcome, Outcome::Move { .. } | Outcome::Waiting) {
             let workload = &entry.workload;
             progress.waiting_for = Some(format!("a pod of {}/{} is moving", workload.namespace, workload.name));
