@@ -7,7 +7,7 @@
 # To remove everything, including the pods:
 #
 #   docker-compose stop node-1 node-2
-#   for node in node-1 node-2; do docker-compose run --rm --entrypoint "hactl cluster leave" $node; done
+#   for node in node-1 node-2; do docker-compose run --rm --entrypoint "hactl cluster leave --force" $node; done
 #   docker-compose down --volumes
 x-hactl: &hactl
   build: .

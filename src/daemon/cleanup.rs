@@ -16,7 +16,7 @@ use crate::error::{DataDirError, ErrorContextExt, Result};
 const KEY_DIRECTORIES: [&str; 3] = ["pki", "kubelet", "proxy"];
 /// The files that hactl creates in the key directories. If such a directory is a symbolic link, only these files are
 /// removed from its target.
-const KEY_FILES: [&str; 25] = [
+const KEY_FILES: [&str; 26] = [
     "pki/seal.key",
     "pki/issuers.sealed",
     "pki/next-issuers.sealed",
@@ -35,6 +35,7 @@ const KEY_FILES: [&str; 25] = [
     "kubelet/key",
     "kubelet/saved",
     "kubelet/saved.damaged",
+    crate::pod_stop::SOCKET,
     "proxy/key",
     "proxy/feed",
     crate::node_report::FILE,

@@ -32,6 +32,15 @@ pub enum Error {
     /// The cloud provider cannot be used with these settings.
     #[error(transparent)]
     Cloud(BoxError),
+    /// These pods run, and only the daemon can stop them gracefully.
+    #[error("hactl does not run on this machine, but pods do ({0}); start it, so that it can stop them")]
+    PodsWithoutDaemon(String),
+    /// These pods run although the kubelet was asked to stop all.
+    #[error(
+        "pods still run on this machine ({0}); if they are new, keep others away with `kubectl cordon`, and run this \
+         again in a minute"
+    )]
+    PodsStillRunning(String),
     /// A role ended before shutdown without reporting an error.
     #[error("a role exited unexpectedly; see the log above")]
     RoleExited,

@@ -25,6 +25,7 @@ pub mod lock;
 pub mod master_error;
 pub mod nat;
 mod node_report;
+pub mod pod_stop;
 pub mod preflight;
 pub mod prepare;
 pub mod process;

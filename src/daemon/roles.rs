@@ -28,7 +28,7 @@ use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::upgrade::LocalMachineAgent;
 use crate::upgrade::settings_trial::{self, Start};
 use crate::virtual_ip::VirtualIp;
-use crate::{cleanup, docker_host, systemd};
+use crate::{cleanup, docker_host, pod_stop, systemd};
 
 /// Environment variable that names a deliberate bug to enable, in builds that contain them (`state::mutants`,
 /// `base::task::planted`). Tests use it to verify that the bug is detected.
@@ -163,6 +163,7 @@ async fn run_roles(
             ..node_config(data_dir, installation, role, &settings)
         };
         spawn_cloud_agent(&tasks, &settings, &config);
+        spawn_pod_stop_server(&tasks, &config);
         spawn_node_monitoring(&tasks, data_dir.to_owned(), config.node_name.clone(), link.clone());
 
         started.extend([config.started.clone(), link.started.clone()]);
@@ -267,6 +268,13 @@ fn spawn_cloud_agent(tasks: &Supervisor, settings: &ResolvedSettings, node: &kub
         let interrupted = node.interrupted.clone();
         tasks.restarting("cloud-agent", move || cloud::agent::run(cloud.provider.clone(), interrupted.clone()));
     }
+}
+
+fn spawn_pod_stop_server(tasks: &Supervisor, node: &kubelet::Config) {
+    let data_dir = node.data_dir.clone();
+    let planned = node.planned_stop.clone();
+    let started = node.started.clone();
+    tasks.restarting("pod-stop", move || pod_stop::serve(data_dir.clone(), planned.clone(), started.clone()));
 }
 
 fn spawn_node_monitoring(tasks: &Supervisor, data_dir: PathBuf, name: String, link: Arc<ProxyLink>) {

@@ -63,6 +63,6 @@ pub use node::ownership::is_copy;
 pub use run::{run, run_with_certificates, run_with_dependencies};
 pub use runtime::network::bridge_interface;
 pub use store::checkpoint::checkpointed_masters;
-pub use teardown::{kill_containers, release_volumes, teardown};
+pub use teardown::{AssignedPods, kill_containers, release_volumes, teardown};
 pub use volumes::csi::private_root_dir;
 pub use volumes::plugins::provisioned as provisioned_volumes;

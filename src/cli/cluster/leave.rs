@@ -1,6 +1,9 @@
-//! `hactl cluster leave`: undoes a join. It first notifies the cluster while this machine's roles still run, then stops
-//! them, removes the pods, and finally deletes the keys and the database. Volume data is kept unless `--delete-volumes`
-//! is given.
+//! `hactl cluster leave`: undoes a join. While this machine's roles still run, it stops the pods and then notifies the
+//! cluster. It then stops the roles, removes the pods, and finally deletes the keys and the database. Volume data is
+//! kept unless `--delete-volumes` is given.
+//!
+//! **Invariant:** the Node is deleted, which lets successors of its pods start, only after the pods have stopped, or
+//! with `--force`.
 //!
 //! **Invariant:** a master's database and keys are deleted only if another master is known to have them, or with
 //! `--delete-last-copy`.
@@ -10,11 +13,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation};
+use daemon::pod_stop::{self, PodStop};
 use daemon::{advertise, cleanup, lock, roles, uninstall};
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
 use rpc::pki;
 use tonic::transport::Channel;
+use tower::ServiceExt;
 
 use super::recovery::replace;
 use crate::cli::client::admin;
@@ -25,11 +30,14 @@ use crate::cli::output::{ProgressLine, note};
 /// How long masters that respond are given to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const LAST_COPY: &str = "nothing was changed, because this master may hold the last copy of the cluster's database and \
-    keys. To repair the cluster, see docs/runbooks/README.md. To destroy this copy for good, use --force \
-    --delete-last-copy";
+const LAST_COPY: &str = "because this master may hold the last copy of the cluster's database and keys. To repair the \
+    cluster, see docs/runbooks/README.md. To destroy this copy for good, use --force --delete-last-copy";
+/// The outcome of a failure before the pods are stopped.
+const UNCHANGED: &str = "nothing was changed";
+/// The outcome of a failure after that.
+const PODS_RESUME: &str = "hactl starts the stopped pods again, and nothing was removed from this machine";
 
-/// Remove this machine from its cluster and delete its pods and keys; volume data is kept
+/// Stop this machine's pods, remove it from its cluster and delete its keys; volume data is kept
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Leave the cluster and keep the data of volumes
@@ -38,7 +46,8 @@ const LAST_COPY: &str = "nothing was changed, because this master may hold the l
   # Also delete the data of volumes
   sudo hactl cluster leave --delete-volumes")]
 pub struct ClusterLeaveArgs {
-    /// Leave even if the cluster or Docker is unreachable; volume data is still kept
+    /// Leave even if the cluster or Docker is unreachable, and kill pods that hactl cannot stop; volume data is still
+    /// kept
     #[arg(long)]
     force: bool,
     /// With --force on a master: delete its database and keys even if no other master has them, which destroys the
@@ -56,34 +65,38 @@ pub struct ClusterLeaveArgs {
 }
 
 impl ClusterLeaveArgs {
-    /// Deregisters this machine, stops hactl, and removes its pods, network rules and files.
+    /// Stops the pods, deregisters this machine, stops hactl, and removes its pods, network rules and files.
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let installation = Installation::load_for_removal(&data_dir)?;
         let has_copied_node = installation.node.is_some() && kubelet::is_copy(&data_dir);
         let is_copy = has_copied_node || advertise::is_copied_master(&data_dir);
-        if is_copy {
-            self.reject_last_copy(&data_dir, &installation).await?;
+        let departure = if is_copy {
+            self.reject_last_copy(&data_dir, &installation, UNCHANGED).await?;
             note(format!(
                 "this data dir is a copy from another machine, so {0} stays in the cluster. If that machine is gone \
                  too, remove it with `kubectl delete node {0}`, or a master with `hactl cluster remove {0}`",
                 installation.name
             ));
-        } else if let Err(error) = self.deregister(&installation).await {
-            self.reject_last_copy(&data_dir, &installation).await.with_context(|| format!("{error:#}"))?;
-            ensure!(
-                self.force,
-                "{error:#}; nothing was changed. --force removes this machine's pods, keys and database nevertheless"
-            );
-            note(format!(
-                "{error:#}; continuing because of --force. If other masters exist, they may still list {}",
-                installation.name
-            ));
+            None
+        } else {
+            match self.prepare(&installation).await {
+                Ok(departure) => Some(departure),
+                Err(error) => {
+                    self.require_force(&data_dir, &installation, error, UNCHANGED).await?;
+                    None
+                }
+            }
+        };
+
+        if let Some(node) = &installation.node {
+            self.stop_pods(&PodStop::new(&data_dir, &installation, node)?).await?;
         }
-        let progress = ProgressLine::start("stopping");
-        uninstall::remove_unit(&data_dir)?;
-        lock::stop_daemon(&data_dir).await?;
-        progress.done("stopped");
+        tokio::select! {
+            never = pod_stop::keep_stopped(&data_dir) => match never {},
+            result = self.deregister_and_stop(&data_dir, &installation, departure) => result?,
+        }
+
         if let Some(node) = &installation.node {
             let progress = ProgressLine::start("removing the pods of this machine");
             let settings = installation.resolve_settings(&data_dir)?;
@@ -127,15 +140,79 @@ impl ClusterLeaveArgs {
         Ok(())
     }
 
-    /// Fails if this machine is a master and no other machine is known to have the cluster's database.
-    async fn reject_last_copy(&self, data_dir: &Path, installation: &Installation) -> Result<()> {
+    /// Stops the pods gracefully. If that fails, `--force` kills them.
+    async fn stop_pods(&self, stop: &PodStop) -> Result<()> {
+        let progress = ProgressLine::start("stopping the pods of this machine");
+        let (result, outcome) = match stop.check().await {
+            Ok(()) => (stop.run().await, PODS_RESUME),
+            Err(error) => (Err(error), UNCHANGED),
+        };
+        let Err(error) = result else {
+            progress.done("stopped");
+            return Ok(());
+        };
+
+        let error = base::error::chain(&error);
+        ensure!(self.force, "{error}; {outcome}. --force leaves nevertheless, and kills the pods if it can");
+        note(format!("{error}; killing the pods because of --force"));
+        match stop.kill().await {
+            Ok(()) => progress.done("killed"),
+            Err(error) => note(format!("{}; they may run beside their successors", base::error::chain(&error))),
+        }
+        Ok(())
+    }
+
+    /// Notifies the cluster, if there is a `departure`, and stops hactl.
+    async fn deregister_and_stop(
+        &self,
+        data_dir: &Path,
+        installation: &Installation,
+        departure: Option<pb::LeaveRequest>,
+    ) -> Result<()> {
+        if let Some(request) = departure
+            && let Err(error) = self.deregister(installation, request).await
+        {
+            let outcome = if installation.node.is_some() { PODS_RESUME } else { UNCHANGED };
+            self.require_force(data_dir, installation, error, outcome).await?;
+        }
+
+        let progress = ProgressLine::start("stopping");
+        let dir = data_dir.to_owned();
+        base::task::blocking(move || uninstall::remove_unit(&dir)).await?;
+        lock::stop_daemon(data_dir).await?;
+        progress.done("stopped");
+        Ok(())
+    }
+
+    /// Fails with `error` and its `outcome`, unless the flags allow this machine to leave without its cluster.
+    async fn require_force(
+        &self,
+        data_dir: &Path,
+        installation: &Installation,
+        error: anyhow::Error,
+        outcome: &str,
+    ) -> Result<()> {
+        self.reject_last_copy(data_dir, installation, outcome).await.with_context(|| format!("{error:#}"))?;
+        ensure!(
+            self.force,
+            "{error:#}; {outcome}. --force removes this machine's pods, keys and database nevertheless"
+        );
+        note(format!(
+            "{error:#}; continuing because of --force. If other masters exist, they may still list {}",
+            installation.name
+        ));
+        Ok(())
+    }
+
+    /// Fails with `outcome` if this machine is a master and no other machine is known to have the cluster's database.
+    async fn reject_last_copy(&self, data_dir: &Path, installation: &Installation, outcome: &str) -> Result<()> {
         let Some(role) = installation.master.as_ref().filter(|_| !self.delete_last_copy) else { return Ok(()) };
         let mut access = replace::known_masters(data_dir, installation).await?;
         access.kubeconfig = self.kubeconfig.clone().or(access.kubeconfig);
 
         let since = Instant::now();
         loop {
-            let statuses = admin::all_statuses(&access).await.context(LAST_COPY)?;
+            let statuses = admin::all_statuses(&access).await.with_context(|| format!("{outcome}, {LAST_COPY}"))?;
             // A member that responds under this ID is another machine only if this is a copy that does not run.
             let is_stopped_copy = advertise::is_copied_master(data_dir) && !lock::is_daemon_running(data_dir)?;
             let own_id = (!is_stopped_copy).then_some(role.member_id);
@@ -144,28 +221,40 @@ impl ClusterLeaveArgs {
             }
 
             let may_elect = statuses.iter().any(|(_, status)| status.leader == 0);
-            ensure!(may_elect && since.elapsed() < ELECTION_TIMEOUT, "{LAST_COPY}");
+            ensure!(may_elect && since.elapsed() < ELECTION_TIMEOUT, "{outcome}, {LAST_COPY}");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn deregister(&self, installation: &Installation) -> Result<()> {
-        let mut client = self.connect(installation).await?;
-        let mut member_id = 0;
-        if let Some(master) = &installation.master {
-            let status =
-                client.status(admin::with_timeout(pb::ClusterStatusRequest {})).await.map_err(admin::rpc_error)?;
-            let pb::ClusterStatusResponse { cluster_id, epoch, .. } = status.into_inner();
-            ensure!(cluster_id == installation.cluster_id, "the kubeconfig is for another cluster, {cluster_id}");
-            ensure!(epoch >= installation.epoch, "the master that responded is in the earlier epoch {epoch}; stop it");
-            // A member of an earlier epoch has been removed already, and its id may be another member's now.
-            if epoch == installation.epoch {
-                member_id = master.member_id;
-            }
+    /// Returns the request that deregisters this machine. It fails if the masters would reject that, so that no pod is
+    /// stopped in vain.
+    async fn prepare(&self, installation: &Installation) -> Result<pb::LeaveRequest> {
+        let node = installation.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
+        if let Some(channel) = self.connect_as_node(installation).await? {
+            check_quorum(channel, &node).await?;
+            return Ok(pb::LeaveRequest { member_id: 0, node });
         }
-        let request = pb::LeaveRequest {
-            member_id,
-            node: installation.node.as_ref().map(|node| node.name.clone()).unwrap_or_default(),
+
+        let status = wait_for_leader(self.connect_as_admin().await?).await?;
+        let pb::ClusterStatusResponse { cluster_id, epoch, members, .. } = status;
+        ensure!(cluster_id == installation.cluster_id, "the kubeconfig is for another cluster, {cluster_id}");
+        ensure!(epoch >= installation.epoch, "the master that responded is in the earlier epoch {epoch}; stop it");
+        // A member of an earlier epoch has been removed already, and its id may be another member's now.
+        let member_id = match &installation.master {
+            Some(master) if epoch == installation.epoch => master.member_id,
+            _ => 0,
+        };
+        let mut others = members.iter().filter_map(|member| member.member.as_ref());
+        let has_other_master = others.any(|member| member.id != member_id);
+        ensure!(has_other_master, "this is the last master: removing it would destroy the cluster");
+        Ok(pb::LeaveRequest { member_id, node })
+    }
+
+    async fn deregister(&self, installation: &Installation, request: pb::LeaveRequest) -> Result<()> {
+        // The pods may have taken hours to stop, so an earlier connection is of no use.
+        let mut client = match self.connect_as_node(installation).await? {
+            Some(channel) => ClusterClient::new(channel),
+            None => self.connect_as_admin().await?,
         };
         let progress = ProgressLine::start("leaving the cluster");
         match client.leave(admin::with_timeout(request)).await {
@@ -191,13 +280,16 @@ impl ClusterLeaveArgs {
         self.kubeconfig.is_none() && installation.master.is_none() && !self.own_kubeconfig().exists()
     }
 
-    async fn connect(&self, installation: &Installation) -> Result<ClusterClient<Channel>> {
+    async fn connect_as_admin(&self) -> Result<ClusterClient<Channel>> {
+        let path = self.kubeconfig.clone().unwrap_or_else(|| self.own_kubeconfig());
+        admin::connect(&KubeconfigFlags::from_path(path)).await
+    }
+
+    /// Connects with the node certificate, unless this machine has an administrator's credentials.
+    async fn connect_as_node(&self, installation: &Installation) -> Result<Option<Channel>> {
         let node = match &installation.node {
             Some(node) if self.uses_node_certificate(installation) => node,
-            _ => {
-                let path = self.kubeconfig.clone().unwrap_or_else(|| self.own_kubeconfig());
-                return admin::connect(&KubeconfigFlags::from_path(path)).await;
-            }
+            _ => return Ok(None),
         };
         let data_dir = &self.data_dir.data_dir;
         let dir = pki::PkiDir::new(data_dir);
@@ -207,8 +299,32 @@ impl ClusterLeaveArgs {
         addresses
             .extend(node.masters.iter().filter(|address| !addresses.contains(address)).cloned().collect::<Vec<_>>());
         let (_, channel) = rpc::client::FailoverClient::new(addresses, tls).connect().await?;
-        Ok(ClusterClient::new(channel))
+        Ok(Some(channel))
     }
+}
+
+/// Returns the status of the cluster once it has a leader.
+async fn wait_for_leader(mut client: ClusterClient<Channel>) -> Result<pb::ClusterStatusResponse> {
+    let since = Instant::now();
+    loop {
+        let response = client.status(admin::with_timeout(pb::ClusterStatusRequest {})).await;
+        let status = response.map_err(admin::rpc_error)?.into_inner();
+        if status.leader != 0 {
+            return Ok(status);
+        }
+        ensure!(since.elapsed() < ELECTION_TIMEOUT, "the cluster has no leader");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Fails unless the masters have a quorum. A node may not read their status, but reading its Node needs one too.
+async fn check_quorum(channel: Channel, node: &str) -> Result<()> {
+    let request = http::Request::get(format!("/api/v1/nodes/{node}")).body(tonic::body::Body::empty())?;
+    let response = tokio::time::timeout(ELECTION_TIMEOUT, channel.oneshot(request)).await;
+    let status = response.context("the masters do not respond, or have no leader")??.status();
+    // Any other error means that the Node is deleted already.
+    ensure!(!status.is_server_error(), "the masters do not serve ({status})");
+    Ok(())
 }
 
 /// Returns whether `status` shows that the installation's cluster serves, with a voter other than `own_id`. Without a

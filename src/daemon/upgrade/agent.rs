@@ -183,7 +183,7 @@ impl LocalMachineAgent {
         agent
     }
 
-    /// Returns the handle through which this agent stops the kubelet's pods before a reboot.
+    /// Returns the handle that stops the kubelet's pods before this machine reboots or leaves.
     pub fn planned_stop(&self) -> kubelet::PlannedStop {
         self.0.planned_stop.clone()
     }

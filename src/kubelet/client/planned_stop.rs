@@ -1,11 +1,12 @@
-//! Lets the machine's agent ask for the stop of all pods before a reboot. `node::shutdown` carries it out.
+//! Lets the daemon ask for the stop of all pods before the machine reboots or leaves its cluster. `node::shutdown`
+//! carries it out.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 
-/// Connects the code that reboots a machine with the machine's kubelet. Clones share their state.
+/// Connects the code that needs a machine's pods stopped with its kubelet. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct PlannedStop {
     requests: watch::Sender<()>,

@@ -4,10 +4,12 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use lab::{Fault, Role};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::fixtures::machine::{TestMachine, new_lab};
-use crate::support::{eventually, eventually_promptly, kubectl_default, text};
+use crate::fixtures::pods::{self, KubectlRunner};
+use crate::support::tools::{IMAGE, TestToolsImage};
+use crate::support::{HACTL, eventually, eventually_promptly, kubectl_default, text};
 
 fn pods(on: &TestMachine) -> Result<Vec<Value>, String> {
     let list = on.json(&["get", "pods"])?;
@@ -61,6 +63,7 @@ fn pod_on_node<'a>(pods: &'a [Value], node: &str) -> &'a Value {
 
 #[test]
 fn a_second_machine_joins_runs_pods_and_leaves() {
+    let _tools = TestToolsImage::load();
     let lab = new_lab();
     let first = TestMachine::new(&lab, "host", 10);
     let second = TestMachine::new(&lab, "b", 2);
@@ -69,10 +72,7 @@ fn a_second_machine_joins_runs_pods_and_leaves() {
     wait_for_node_ready_status(&first, "host", "True");
     let node = wait_for_node_ready_status(&first, "b", "True");
     let addresses = node["status"]["addresses"].as_array().expect("addresses");
-    assert!(
-        addresses.contains(&serde_json::json!({ "type": "InternalIP", "address": second.address() })),
-        "{addresses:?}"
-    );
+    assert!(addresses.contains(&json!({ "type": "InternalIP", "address": second.address() })), "{addresses:?}");
 
     // The sample's readiness probe runs on the machine that hosts the pod.
     first.kubectl(&["apply", "-f", concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/sample.yaml")]);
@@ -109,8 +109,7 @@ fn a_second_machine_joins_runs_pods_and_leaves() {
     assert!(all.iter().all(|pod| pod["metadata"]["uid"].is_string()));
 
     // The machine leaves with only its own credentials, and everything that hactl created on it is removed.
-    let left = second.hactl(&["cluster", "leave"]);
-    assert!(left.status.success(), "{}", text(&left.stderr));
+    leave_with_a_writer(&first, &second);
     assert!(second.wait_for_hactl_exit(), "{}", second.log_tail("hactl"));
     assert!(!second.data_dir().exists());
     assert_eq!(second.containers("label=hactl.io/cluster"), Vec::<String>::new());
@@ -139,6 +138,51 @@ fn a_second_machine_joins_runs_pods_and_leaves() {
         let runs = first.docker(&["inspect", "-f", "{{.State.Running}}", id.trim_start_matches("docker://")]);
         assert_eq!(runs, "true", "{}", name(pod));
     }
+}
+
+/// Lets the node `b` leave, and checks that its Node stays until a writer that is slow to stop has saved its data.
+fn leave_with_a_writer(master: &TestMachine, node: &TestMachine) {
+    let dir = node.dir().join("writer");
+    let script = "trap 'echo signal >> /data/log; until [ -e /data/go ]; do sleep 0.1; done; echo saved >> /data/log; \
+        exit' TERM; echo start >> /data/log; sleep 100000 & wait";
+    let container = json!({
+        "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", "echo hook >> /data/log"]}}},
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+    });
+    let spec = json!({
+        "nodeName": "b",
+        "terminationGracePeriodSeconds": 600,
+        "volumes": [{"name": "data", "hostPath": {"path": dir, "type": "DirectoryOrCreate"}}],
+    });
+    let wait_for_log = |expected: &str| {
+        eventually("the writer logs its steps", || match std::fs::read_to_string(dir.join("log")) {
+            Ok(log) if log == expected => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    };
+    node.load(IMAGE);
+    let kubectl = KubectlRunner(master.kubeconfig());
+    kubectl.create(&[pods::pod("writer", script, container, spec)]);
+    wait_for_log("start\n");
+
+    // Only the daemon can stop pods gracefully.
+    node.kill_hactl();
+    let rejected = node.hactl(&["cluster", "leave"]);
+    let error = text(&rejected.stderr);
+    assert!(!rejected.status.success() && error.contains("hactl does not run"), "{error}");
+    assert!(error.contains("nothing was changed"), "{error}");
+    node.run_again();
+    eventually("the node serves again", || kubectl.try_run("logs writer", &[]));
+
+    let mut leave = node.command(HACTL).expect("the machine is on");
+    leave.args(["cluster", "leave", "--data-dir"]).arg(node.data_dir());
+    let leave = leave.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run hactl");
+    wait_for_log("start\nhook\nsignal\n");
+    master.kubectl(&["get", "node", "b"]);
+    std::fs::write(dir.join("go"), "").expect("written");
+    let left = leave.wait_with_output().expect("hactl ends");
+    assert!(left.status.success(), "{}", text(&left.stderr));
+    wait_for_log("start\nhook\nsignal\nsaved\n");
 }
 
 /// Checks that `kubectl logs -f` shows lines that are logged after it started.
