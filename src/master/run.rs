@@ -96,7 +96,7 @@ pub(crate) async fn run_with(
     extensions.oidc.configure(sso).await;
     let http = handlers::kubernetes_api(&config, &store, &services, &operations, &extensions, &serving);
     let grpc = handlers::grpc_api(&config, &identity, &store, &services, &operations);
-    let api = handlers::api_port(&config, &store, &operations, &extensions, http.clone(), grpc);
+    let api = handlers::api_port(&config, &store, &services, &operations, &extensions, http.clone(), grpc);
     tasks.graceful().essential("api-port", listeners.api.serve(api, tasks.stop_token()));
 
     // The peer port runs on the Raft runtime, so that no other work delays a heartbeat.

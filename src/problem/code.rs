@@ -276,6 +276,14 @@ codes! {
     }
 
     Cluster {
+        /// Two nodes report that they run a pod of the same name, or that they use a claim with a single writer, so data
+        /// may be damaged.
+        ///
+        /// The usual causes are a forced deletion, a restore, and an out-of-service taint on a machine that was not off.
+        /// A node stops a pod that is no longer its own within the pod's grace period. If the problem lasts, shut down
+        /// the machine that the remedy names. Then check the application's data, and restore it from a backup if it is
+        /// damaged. hactl stops no pod because of this report, which a faulty node could invent.
+        DuplicateWriter: Outage,
         /// Too few intact masters respond to elect a leader.
         ///
         /// The API does not work and no failed pod is replaced, but containers keep running, except those of

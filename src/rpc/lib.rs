@@ -52,6 +52,7 @@ pub mod identity;
 pub mod join;
 pub mod link;
 pub mod machine;
+pub mod markers;
 pub mod node_problems;
 pub mod peer;
 pub mod pki;

@@ -115,6 +115,7 @@ fn describe(message: &Up) -> &'static str {
             Some(Write::VolumeGone(_) | Write::VolumeCreated(_) | Write::ClaimExpansion(_)) => "a write of a volume",
             Some(Write::Event(_)) => "an Event",
             Some(Write::SpareCopy(_)) => "the state of a spare copy",
+            Some(Write::StrayPods(_)) => "its stray pods",
             None => "an empty write",
         },
     }

@@ -36,6 +36,8 @@ pub enum UpdateKey {
     CsiDrivers,
     /// The list of the attachable volumes that this node uses.
     VolumesInUse,
+    /// The list of the pods that may run on this node although its assignment lacks them.
+    StrayPods,
     /// The progress of expanding the volume of the claim with this UID.
     ClaimExpansion(String),
     /// The state of the spare copy for the workload with this UID.
@@ -52,7 +54,7 @@ struct PendingUpdates {
     mirrors: BTreeMap<String, pb::Mirror>,
     volumes: BTreeSet<String>,
     storage: BTreeMap<UpdateKey, pb::write::Write>,
-    /// The newest lists of CSI drivers and volumes in use, which every session sends.
+    /// The newest lists of CSI drivers, volumes in use and stray pods, which every session sends.
     storage_lists: BTreeMap<UpdateKey, pb::write::Write>,
     events: VecDeque<(String, Bytes)>,
 }
@@ -130,6 +132,11 @@ impl Outbox {
         self.push_storage_list(UpdateKey::VolumesInUse, write);
     }
 
+    /// Queues the complete list of the node's stray pods, if it or its epoch has changed.
+    pub fn push_stray_pods(&self, pods: pb::StrayPods) {
+        self.push_storage_list(UpdateKey::StrayPods, pb::write::Write::StrayPods(pods));
+    }
+
     fn push_storage_list(&self, key: UpdateKey, write: pb::write::Write) {
         self.with(|queues| {
             if queues.storage_lists.insert(key.clone(), write.clone()).as_ref() != Some(&write) {
@@ -139,8 +146,8 @@ impl Outbox {
         self.changed.notify_one();
     }
 
-    /// Queues the lists of CSI drivers and volumes in use again. The next master may have been restored from a
-    /// snapshot.
+    /// Queues the lists of CSI drivers, volumes in use and stray pods again. The next master may have been restored
+    /// from a snapshot.
     pub fn repeat_storage_lists(&self) {
         self.with(|queues| queues.storage.extend(queues.storage_lists.clone()));
         self.changed.notify_one();
@@ -235,7 +242,7 @@ impl Outbox {
             (UpdateKey::PodRemoved(uid), W::PodGone(gone)) => {
                 queues.removed_pods.entry(uid).or_insert(gone);
             }
-            (key, write @ (W::CsiDrivers(_) | W::VolumesInUse(_) | W::ClaimExpansion(_))) => {
+            (key, write @ (W::CsiDrivers(_) | W::VolumesInUse(_) | W::StrayPods(_) | W::ClaimExpansion(_))) => {
                 queues.storage.entry(key).or_insert(write);
             }
             (UpdateKey::Event(name), W::Event(json))

@@ -34,6 +34,8 @@ pub enum ConnectError {
         address: String,
         /// The message of the gRPC status.
         message: String,
+        /// The master's epoch, if its history holds the deletion of this node's Node.
+        removed_in_epoch: Option<u64>,
     },
     /// Too many hollow nodes of this process are connecting at once.
     #[error("other hollow nodes are dialling")]
@@ -43,7 +45,8 @@ pub enum ConnectError {
 impl ConnectError {
     /// Returns the error for a call that the master at `address` ended with `status`.
     pub fn rejected(address: &str, status: &Status) -> Self {
-        Self::Rejected { address: address.to_owned(), message: status.message().to_owned() }
+        let removed_in_epoch = rpc::revocation::removal_epoch(status);
+        Self::Rejected { address: address.to_owned(), message: status.message().to_owned(), removed_in_epoch }
     }
 }
 

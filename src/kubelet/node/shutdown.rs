@@ -25,7 +25,7 @@ use futures::StreamExt;
 use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1 as core;
-use objects::local_data::{self, LocalData};
+use objects::local_data::LocalData;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
@@ -36,10 +36,9 @@ use crate::client::planned_stop::PlannedStop;
 use crate::config::NodePolicy;
 use crate::eviction;
 use crate::eviction::limits::StorageLimitEnforcer;
+use crate::pod::successor;
 use crate::runtime::RuntimeContainerState;
-use crate::spec::env::ObjectSource;
-use crate::spec::{podspec, roles};
-use crate::store::Store;
+use crate::spec::roles;
 use crate::store::pod_failure::PodFailure;
 use crate::volumes::csi::PLUGINS_REGISTRY;
 use crate::volumes::plugins::Mounter;
@@ -192,36 +191,16 @@ fn list_pods(
     pods
 }
 
-/// Returns the first of the local data that a pod would still have after the boot.
-fn local_data_of(store: &Store, pod: &core::Pod) -> Option<LocalData> {
-    let objects = store.source(podspec::namespace(pod));
-    let node = &store.node_name;
-    let is_local_claim =
-        |claim: &str| objects.volume(claim).is_some_and(|one| local_data::is_on_node(&one, node, node));
-    local_data::list(pod, is_local_claim).into_iter().find(LocalData::outlasts_reboot)
-}
-
-/// Returns whether a pod fails, because an attached volume, a StatefulSet's identity or a Job's work moves only when
-/// its pod has ended. That gains nothing for a pod that could only return to `node`, and only a volume's move is worth
-/// local data.
-fn must_end(pod: &core::Pod, mounters: &[Mounter], data: Option<&LocalData>, node: &str) -> bool {
-    let mut owners = pod.metadata.owner_references.iter().flatten();
-    let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else { return false };
-    if owner.kind == "DaemonSet" || matches!(data, Some(LocalData::Claim(_))) || selects_only(pod, node) {
+/// Returns whether a pod fails, because an attached volume, or a pod that may not overlap with its replacement, moves
+/// only when the pod has ended. That gains nothing for a pod that could only return to `node`, and only a volume's move
+/// is worth local data.
+fn must_end(pod: &core::Pod, mounters: &[Mounter], data: Option<&LocalData>, may_overlap: bool, node: &str) -> bool {
+    if !successor::is_replaceable(pod, data, node) {
         return false;
     }
 
     let may_be_attached = mounters.iter().any(|mounter| *mounter != Mounter::Kubelet);
-    may_be_attached || (matches!(owner.kind.as_str(), "StatefulSet" | "Job") && data.is_none())
-}
-
-/// Returns whether the node selector or the required node affinity of a pod names only this node.
-fn selects_only(pod: &core::Pod, node: &str) -> bool {
-    let Some(spec) = &pod.spec else { return false };
-    let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
-    let required = affinity.and_then(|one| one.required_during_scheduling_ignored_during_execution.as_ref());
-    spec.node_selector.as_ref().is_some_and(|labels| labels.contains_key("kubernetes.io/hostname"))
-        || required.is_some_and(|selector| local_data::selects_only_node(selector, node, node))
+    may_be_attached || (!may_overlap && data.is_none())
 }
 
 /// Groups pods by rising priority. A driver follows all pods with CSI volumes, because many have no priority class.
@@ -245,7 +224,9 @@ pub async fn terminate_pods(storage: &StorageLimitEnforcer, deadline: Instant, m
     let store = &storage.store;
     let groups = group_pods(list_pods(storage, |uid, pod, mounters| {
         let is_suspended = store.suspended.borrow().contains_key(uid);
-        may_return && (is_suspended || !must_end(pod, mounters, local_data_of(store, pod).as_ref(), &store.node_name))
+        let data = successor::local_data_of(store, pod);
+        let ends = must_end(pod, mounters, data.as_ref(), store.may_overlap(pod), &store.node_name);
+        may_return && (is_suspended || !ends)
     }));
     let mut pending = FuturesUnordered::new();
     for (index, group) in groups.iter().enumerate() {
@@ -412,7 +393,11 @@ mod tests {
         let claim = Some(LocalData::Claim("data".into()));
         let volume = Some(LocalData::Volume("data".into()));
         for (kind, mut spec, mounter, data, expected) in [
-            ("ReplicaSet", json!({}), Mounter::Kubelet, &None, false),
+            ("Overlapping", json!({}), Mounter::Kubelet, &None, false),
+            ("Overlapping", json!({}), Mounter::Driver, &None, true),
+            ("ReplicaSet", json!({}), Mounter::Kubelet, &None, true),
+            ("ReplicaSet", json!({}), Mounter::Kubelet, &volume, false),
+            ("ReplicaSet", selector.clone(), Mounter::Kubelet, &None, false),
             ("ReplicaSet", json!({}), Mounter::Driver, &None, true),
             ("ReplicaSet", json!({}), Mounter::Runtime, &claim, false),
             ("StatefulSet", json!({}), Mounter::Kubelet, &None, true),
@@ -433,7 +418,8 @@ mod tests {
                 json!({"apiVersion": "v", "kind": kind, "name": "o", "uid": "o", "controller": !kind.is_empty()});
             let object = json!({"metadata": {"ownerReferences": [owner]}, "spec": spec});
             let pod = serde_json::from_value(object.clone()).expect("a pod");
-            assert_eq!(must_end(&pod, &[mounter], data.as_ref(), "n"), expected, "{object} {data:?}");
+            let may_overlap = kind == "Overlapping";
+            assert_eq!(must_end(&pod, &[mounter], data.as_ref(), may_overlap, "n"), expected, "{object} {data:?}");
         }
     }
 }

@@ -109,7 +109,7 @@ pub struct PodWorkerState {
     pub suspended: Option<(Timestamp, i64)>,
     /// The insufficient resource that keeps a requested resize pending.
     pub pending_resize: Option<InsufficientResource>,
-    /// Set while the pod's sandbox must not start: a message that names the pod which must stop first.
+    /// Set while the pod's sandbox must not start: a message that says which other pod may be in its way.
     pub predecessor: Option<String>,
     /// IDs of the containers that existed when the pod lost its fencing lease or its mounts, or when the machine
     /// stopped. Their exit does not count as a crash.

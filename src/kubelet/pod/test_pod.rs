@@ -44,6 +44,7 @@ pub async fn run(context: Arc<PodWorkerContext>, tester: PodTester) {
             desired_state: PodGoal::Run,
             assigned: false,
             node_fit: Default::default(),
+            reason_to_wait: None,
             generation: 0,
         });
         let test = Test { context: &context, tester: &tester, deadline: Instant::now() + TIMEOUT };

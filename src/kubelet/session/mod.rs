@@ -5,7 +5,8 @@
 //!   connect ─► Hello ─► Welcome ─► { heartbeats · outbox · assignments } ─► broken ─► next master
 //! ```
 //! The pod manager applies the assignments, and `streams` uses a separate connection. **Invariants:** an unacknowledged
-//! write is retried in the next session unless a newer one has replaced it. Pods keep running without a master.
+//! write is retried in the next session unless a newer one has replaced it. Pods keep running without a master,
+//! and stop only for a rejection that proves the deletion of the Node (`rpc::revocation`).
 
 mod exchange;
 mod resume;
@@ -145,6 +146,16 @@ enum SessionError {
     PodManagerStopped,
 }
 
+impl SessionError {
+    /// Returns the epoch of a master that has found the Node deleted.
+    fn removal_epoch(&self) -> Option<u64> {
+        match self {
+            Self::Connect(ConnectError::Rejected { removed_in_epoch, .. }) => *removed_in_epoch,
+            _ => None,
+        }
+    }
+}
+
 enum ExitReason {
     /// The connection failed. Holds the reason, and whether the master had accepted the session.
     Broken(SessionError, bool),
@@ -195,9 +206,11 @@ impl Attempts {
             tracing::info!("if the masters have new addresses, run `hactl cluster set-address --master HOST` here");
         }
 
+        let is_removed = reason.removal_epoch().is_some();
         let reason = reason.to_string();
         if reason != self.last_logged {
-            tracing::warn!(%reason, "no session with a master; pods keep running");
+            let effect = if is_removed { "the node was removed" } else { "pods keep running" };
+            tracing::warn!(%reason, "no session with a master; {effect}");
             self.last_logged = reason;
         }
     }
@@ -258,9 +271,19 @@ impl KubeletSession {
                 }
             };
 
+            if let Some(epoch) = reason.removal_epoch() {
+                self.record_removal(epoch);
+            }
             attempts.log_failure(&reason);
             self.uplink.switch_master();
             attempts.backoff.wait().await;
+        }
+    }
+
+    /// Passes the deletion of the Node to the pod manager, once for each epoch.
+    fn record_removal(&self, epoch: u64) {
+        if *self.store.removed_in_epoch.borrow() < Some(epoch) {
+            self.store.removed_in_epoch.send_replace(Some(epoch));
         }
     }
 
@@ -384,6 +407,7 @@ impl KubeletSession {
         }
 
         self.store.set_epoch_proof(String::from_utf8_lossy(&welcome.epoch_proof).into_owned());
+        self.store.removed_in_epoch.send_replace(None);
         self.record_welcome(&address, machine.as_ref());
         tracing::info!(master = %address, "session opened");
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use rpc::pb::master_message::Message as Down;
 use rpc::pb::node_message::Message as Up;
 use rpc::pb::node_session_server::{NodeSession, NodeSessionServer};
@@ -282,6 +283,41 @@ async fn retried_write_is_never_sent_after_a_newer_one() {
     in_flight.complete(&outbox, &response(id, 429));
     in_flight.requeue_all(&outbox);
     assert_eq!(next(&outbox, &mut in_flight).map(|(_, text)| text), Some("last".into()));
+}
+
+#[tokio::test]
+async fn a_node_stops_its_pods_for_a_removal_but_not_for_a_revocation() {
+    let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
+    let mut master = master(&issuers).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = config(dir.path(), &issuers, vec![master.address.clone()]);
+    let runtime = Arc::new(HollowRuntime::new("c", "n"));
+    let stop = CancellationToken::new();
+    let node = tokio::spawn(run_on(config, runtime.clone(), stop.clone()));
+    let (down, _) = master.welcome().await;
+    send(&down, Down::Assignment(assignment(7))).await;
+    master.write(&down, "a ready pod", ready).await;
+    let before = runtime.all_running();
+
+    let revoked = || rpc::revocation::revoked("deleted".into());
+    down.send(Err(revoked())).await.expect("the node listens");
+    let (down, hello) = master.welcome().await;
+    assert_eq!(hello.resume.expect("a resumed session").objects.len(), 1);
+    assert_eq!(runtime.all_running(), before);
+
+    let mut events = runtime.get_container_events().await.expect("events");
+    down.send(Err(rpc::revocation::with_removal(revoked(), Some(1)))).await.expect("the node listens");
+    let stopped = async {
+        while !runtime.all_running().is_empty() {
+            events.next().await.expect("an event");
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), stopped).await.expect("the pod stops");
+
+    stop.cancel();
+    node.await.expect("ends").expect("ends well");
+    let checkpoint = crate::store::checkpoint::CheckpointStore::open(dir.path()).expect("a store").load();
+    assert_eq!((checkpoint.revision, checkpoint.objects.len()), (7, 0));
 }
 
 #[tokio::test]

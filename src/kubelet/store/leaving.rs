@@ -9,10 +9,12 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1 as core;
 use objects::sharing::SharingMode;
 use objects::typed::{TypedJson, items, text};
+use rpc::pb;
 use serde::{Deserialize, Serialize};
 
 use super::Store;
-use super::checkpoint::CachedObject;
+use super::checkpoint::{CachedObject, PodCheckpoint};
+use super::shared_storage::SharedWrites;
 use crate::spec::{podspec, security};
 
 /// Why a pod must stop.
@@ -22,7 +24,8 @@ pub enum Departure {
     Deleted,
     /// The pod was deleted without a grace period.
     ForceDeleted,
-    /// The state of a new epoch lacks the pod. No controller has ordered its end and its successor's start.
+    /// The state of a new epoch lacks the pod, or the Node was deleted. No controller has ordered the pod's end and its
+    /// successor's start.
     Lost,
 }
 
@@ -36,6 +39,9 @@ pub struct LeavingPod {
     /// What no starting pod may use, each as a phrase such as `the claim default/data`. It is `None` if the pod's spec
     /// is not known, and then all pods of its namespace wait.
     pub held: Option<BTreeSet<String>>,
+    /// What a pod on another node could write too.
+    #[serde(default, skip_serializing_if = "SharedWrites::is_empty")]
+    pub shared_writes: SharedWrites,
 }
 
 /// What a pod uses that its successor would use too.
@@ -48,13 +54,13 @@ struct Footprint {
 }
 
 /// The assigned objects, and those that the current assignment has just removed.
-struct Objects<'a> {
-    store: &'a Store,
-    removed: &'a [CachedObject],
+pub(super) struct Objects<'a> {
+    pub store: &'a Store,
+    pub removed: &'a [CachedObject],
 }
 
 impl Objects<'_> {
-    fn get<T: TypedJson>(&self, resource: &str, namespace: &str, name: &str) -> Option<T> {
+    pub fn get<T: TypedJson>(&self, resource: &str, namespace: &str, name: &str) -> Option<T> {
         let is_named = |one: &&CachedObject| one.resource == resource && one.namespace == namespace && one.name == name;
         match self.removed.iter().find(is_named) {
             Some(object) => object.decode().ok(),
@@ -122,7 +128,7 @@ fn nfs_export(source: &core::NFSVolumeSource) -> String {
 }
 
 /// Returns the names of the volumes that a container mounts writable or uses as a device.
-fn written_volumes(pod: &core::Pod) -> BTreeSet<&str> {
+pub(super) fn written_volumes(pod: &core::Pod) -> BTreeSet<&str> {
     let mut names = BTreeSet::new();
     for container in security::containers(pod) {
         let mounts = items(&container.volume_mounts).iter().filter(|mount| mount.read_only != Some(true));
@@ -151,12 +157,18 @@ impl LeavingPod {
             Departure::Deleted | Departure::ForceDeleted => footprint.exclusive,
             Departure::Lost => footprint.into_all(),
         };
-        Self { held: Some(held), ..Self::unknown(podspec::namespace(pod), text(&pod.metadata.name)) }
+        let shared_writes = SharedWrites::new(pod, store, removed);
+        Self { held: Some(held), shared_writes, ..Self::unknown(podspec::namespace(pod), text(&pod.metadata.name)) }
     }
 
     /// Describes a pod whose spec is not known.
     pub fn unknown(namespace: &str, name: &str) -> Self {
-        Self { namespace: namespace.to_owned(), name: name.to_owned(), held: None }
+        Self {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            held: None,
+            shared_writes: SharedWrites::default(),
+        }
     }
 
     /// Returns what this pod holds of that which a pod of `namespace` would use.
@@ -186,6 +198,28 @@ impl Store {
                 Some(format!("Waiting for the earlier pod {namespace}/{name} (UID {uid}) to stop; it may use {held}"))
             })
         })
+    }
+
+    /// Returns the leaving pods that the assignment lacks, and of which the masters therefore know nothing.
+    pub fn stray_pods(&self) -> pb::StrayPods {
+        let state = self.state();
+        let mut pods = Vec::new();
+        for (uid, pod) in &state.checkpoint.leaving {
+            let key = ("pods".to_owned(), pod.namespace.clone(), pod.name.clone());
+            let is_assigned = state.objects.get(&key).is_some_and(|object| object.uid == *uid);
+            let has_ended = state.checkpoint.pods.get(uid).is_some_and(PodCheckpoint::is_terminated);
+            if is_assigned || has_ended {
+                continue;
+            }
+            pods.push(pb::StrayPod {
+                namespace: pod.namespace.clone(),
+                name: pod.name.clone(),
+                uid: uid.clone(),
+                writes_shared_storage: pod.held.is_none() || !pod.shared_writes.is_empty(),
+                claims: pod.shared_writes.claims.iter().cloned().collect(),
+            });
+        }
+        pb::StrayPods { epoch: state.checkpoint.epoch, pods }
     }
 
     /// Records that a pod has stopped or should run after all, and wakes the pods that wait.

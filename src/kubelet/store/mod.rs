@@ -7,6 +7,7 @@ pub(crate) mod history;
 pub(crate) mod leaving;
 pub(crate) mod pod_failure;
 pub(crate) mod pull_records;
+pub(crate) mod shared_storage;
 pub(crate) mod withheld;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use objects::typed::TypedJson;
 use parking_lot::{Mutex, MutexGuard};
+use rpc::markers;
 use tokio::sync::{Notify, watch};
 
 use crate::client::tokens::MasterClock;
@@ -24,6 +26,7 @@ use crate::plan::allocation::{InsufficientResource, PodResourceAllocation};
 use crate::probe::counters::ProbeMetricsRegistry;
 use crate::runtime::network::PodIpAllocator;
 use crate::spec::env::{NodeResourceAmounts, ObjectSource};
+use crate::spec::podspec;
 use crate::spec::token::ProjectedTokenSpec;
 use crate::store::checkpoint::{CachedObject, KubeletCheckpoint, PodCheckpoint, STATIC_PODS};
 use crate::store::pod_failure::PodFailure;
@@ -47,6 +50,8 @@ pub struct Store {
     pub objects_changed: watch::Sender<()>,
     /// Signalled when a pod is no longer leaving, so that its successor may start.
     pub pod_left: watch::Sender<()>,
+    /// The epoch in which a master has found this node's Node deleted, unless a session was opened since.
+    pub removed_in_epoch: watch::Sender<Option<u64>>,
     /// The masters' time, by which the pods' tokens must be valid.
     pub master_clock: MasterClock,
     /// ID of the key that signs ServiceAccount tokens; empty until a master has named it.
@@ -94,6 +99,7 @@ impl Store {
             volumes_changed: Notify::new(),
             objects_changed: watch::Sender::new(()),
             pod_left: watch::Sender::new(()),
+            removed_in_epoch: watch::Sender::new(None),
             master_clock: MasterClock::default(),
             token_key_id: watch::Sender::default(),
             suspended: watch::Sender::default(),
@@ -237,11 +243,18 @@ impl Store {
 
     /// Returns why the masters withhold some objects of this pod, if they do.
     pub fn withheld_reason(&self, pod: &core::Pod) -> Option<String> {
-        self.parse(
-            crate::store::withheld::RESOURCE,
-            crate::spec::podspec::namespace(pod),
-            crate::spec::podspec::name(pod),
-        )
+        self.parse(markers::OVER_BUDGET, podspec::namespace(pod), podspec::name(pod))
+    }
+
+    /// Returns whether the masters have said that this pod may run beside its replacement.
+    pub fn may_overlap(&self, pod: &core::Pod) -> bool {
+        let key = (markers::OVERLAP.to_owned(), podspec::namespace(pod).to_owned(), podspec::name(pod).to_owned());
+        self.state().objects.get(&key).is_some_and(|marker| marker.uid == podspec::uid(pod))
+    }
+
+    /// Returns why the masters let no writer on shared storage start in this namespace, if they do.
+    pub fn writer_hold(&self, namespace: &str) -> Option<String> {
+        self.parse(markers::WRITER_HOLD, namespace, namespace)
     }
 
     /// Returns a copy of a pod's checkpoint, or an empty one for an unknown pod.

@@ -5,10 +5,6 @@
 
 use k8s_openapi::api::core::v1 as core;
 
-/// Pseudo resource name of the marker that the masters assign for a pod whose objects they withhold. It has the pod's
-/// name, and its JSON is the reason as a string.
-pub const RESOURCE: &str = "overbudgetpods";
-
 /// Makes the pod's volume sources required. A volume whose required source is missing keeps its files.
 pub fn require_volume_sources(pod: &mut core::Pod) {
     for volume in pod.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten()) {

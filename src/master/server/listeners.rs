@@ -98,10 +98,10 @@ pub enum ClientCertificateRejection {
     OtherCluster { node: String, theirs: String, ours: String },
     /// A Node with the same name but another UID exists.
     #[error("node {node} is another machine now; join again under another --node-name")]
-    NodeReplaced { node: String },
+    NodeReplaced { node: String, removed_in_epoch: Option<u64> },
     /// The Node was deleted.
     #[error("node {node} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again")]
-    NodeDeleted { node: String },
+    NodeDeleted { node: String, removed_in_epoch: Option<u64> },
     /// The master was removed from the membership.
     #[error("member {member} was removed from this cluster")]
     MemberRemoved { member: u64 },
@@ -111,6 +111,17 @@ pub enum ClientCertificateRejection {
 }
 
 impl ClientCertificateRejection {
+    /// Returns the rejection as the status of a gRPC call.
+    fn to_revocation(&self) -> tonic::Status {
+        let removal = match self {
+            Self::NodeReplaced { removed_in_epoch, .. } | Self::NodeDeleted { removed_in_epoch, .. } => {
+                *removed_in_epoch
+            }
+            Self::OtherCluster { .. } | Self::MemberRemoved { .. } | Self::Unconfirmed { .. } => None,
+        };
+        rpc::revocation::with_removal(rpc::revocation::revoked(self.to_string()), removal)
+    }
+
     /// Returns the HTTP status code of the rejection, and its `StatusReason`.
     pub(crate) fn status(&self) -> (http::StatusCode, &'static str) {
         match self {
@@ -651,7 +662,7 @@ async fn route_request(
         (true, _, None | Some(ClientCertificateRejection::Unconfirmed { .. })) => None,
         (true, _, Some(reason)) => {
             audit_layer::record_rejected_certificate(&handlers.audit, &request, &identity, &reason);
-            return Ok(rpc::revocation::revoked(reason.to_string()).into_http());
+            return Ok(reason.to_revocation().into_http());
         }
         (false, Some(http), None) => Some(http),
         (false, Some(_), Some(reason)) => {

@@ -8,11 +8,12 @@ use rpc::AuthenticatedCertIdentity;
 use state::resource::NODES;
 
 use super::listeners::{ClientCertificateRejection, IdentityCheckFn, RevocationWatchFn};
+use crate::sessions::SessionManager;
 use crate::storage::records;
 
 /// Returns a check that accepts a node certificate only while a Node with its UID exists, so that deleting the Node
 /// revokes it.
-pub fn identity_check(replica: Replica, cluster: String) -> IdentityCheckFn {
+pub fn identity_check(replica: Replica, cluster: String, sessions: SessionManager) -> IdentityCheckFn {
     Arc::new(move |identity| {
         let (AuthenticatedCertIdentity::Node { cluster_id, name, uid }
         | AuthenticatedCertIdentity::ExpiredNode { cluster_id, name, uid }) = identity
@@ -28,13 +29,16 @@ pub fn identity_check(replica: Replica, cluster: String) -> IdentityCheckFn {
         }
         let is_serving = replica.leadership().borrow().serving;
         let state = replica.local_state();
+        let removal = || sessions.record_rejected_node(&state, name, uid);
         match state.get(&state::Key::node(name)) {
             Some(node) if node.header.uid == *uid => Ok(()),
             _ if !is_serving => Err(ClientCertificateRejection::Unconfirmed { node: name.clone() }),
-            Some(_) => Err(ClientCertificateRejection::NodeReplaced { node: name.clone() }),
+            Some(_) => {
+                Err(ClientCertificateRejection::NodeReplaced { node: name.clone(), removed_in_epoch: removal() })
+            }
             // The first machine's node can be early; its calls are rejected elsewhere as unavailable.
             None if records::is_cluster_being_created(&state) => Ok(()),
-            None => Err(ClientCertificateRejection::NodeDeleted { node: name.clone() }),
+            None => Err(ClientCertificateRejection::NodeDeleted { node: name.clone(), removed_in_epoch: removal() }),
         }
     })
 }

@@ -16,13 +16,15 @@ use control::object::header::{NodeHeader, PodHeader};
 use control::object::{encryption, private, quarantine};
 use control::storage;
 use prost::Message as _;
-use rpc::pb;
+use rpc::{markers, pb};
 use serde_json::json;
 use state::resource::{CLAIMS, SECRETS, SERVICES};
 use state::{Key, Record, Revision, State, StringMap, WatchTopic};
 use tokio::time::Instant;
 
 use super::budget::{self, ReferenceCache, SelectedObjects};
+use super::holds::WriterHolds;
+use super::overlap::OverlapCache;
 use super::{images, node_fit, volumes};
 
 /// Rate limit for the assignment updates of one namespace to one node.
@@ -32,9 +34,6 @@ const LOOKUP_COST_BYTES: usize = 16;
 /// Minimum and maximum charge, in bytes, for a changed ConfigMap or Secret, which makes the kubelet refresh all volumes
 /// of its namespace.
 const REFRESH_COST_BYTES: (usize, usize) = (256 << 10, 4 << 20);
-/// The pseudo-resource through which a node learns that objects of a pod are withheld. See `AssignedObject` in
-/// `node.proto`.
-const OVER_BUDGET: &str = "overbudgetpods";
 /// The pseudo-resource of the Secrets that PersistentVolumes name. They come and go independently of a pod's Secrets.
 const VOLUME_SECRETS: &str = "volumesecrets";
 
@@ -54,12 +53,17 @@ pub struct AssignmentTracker {
     pub reported_labels: StringMap,
     /// The fingerprints of the objects that the node has kept. The next full assignment consumes them.
     pub cached: BTreeSet<u64>,
+    /// The namespaces whose writers must not start.
+    pub holds: Arc<WriterHolds>,
 }
 
 #[derive(Default)]
 struct SentObjects {
     sent: BTreeMap<Key, SentVersion>,
     cache: ReferenceCache,
+    overlap: OverlapCache,
+    /// The selected markers. Their resources are those of [`markers`].
+    markers: BTreeMap<Key, Marker>,
     selection: SelectedObjects,
 }
 
@@ -95,7 +99,7 @@ impl PendingUpdate {
         self.objects.retain(|(key, payload)| {
             // What is sent for a marker or a claim does not follow from its revision alone.
             let Payload::Stored(record) = payload else { return true };
-            let fingerprint = rpc::resume::fingerprint(self.header.epoch, &name_of(key, record), record.revision);
+            let fingerprint = rpc::resume::fingerprint(self.header.epoch, &payload.name(key), record.revision);
             let is_cached = key.resource != CLAIMS.name && cached.contains(&fingerprint);
             if is_cached {
                 self.header.unchanged.push(fingerprint);
@@ -107,8 +111,43 @@ impl PendingUpdate {
 
 enum Payload {
     Stored(Arc<Record>),
-    /// A pod, and the reason why some of its objects are withheld.
-    OverBudget(Arc<Record>, budget::ReferenceLimitError),
+    Marker(Marker),
+}
+
+/// A decision of the masters that is sent like an object.
+#[derive(Clone)]
+struct Marker {
+    uid: String,
+    /// The marker is sent again when this changes.
+    revision: Revision,
+    reason: String,
+}
+
+impl Payload {
+    fn uid(&self) -> &str {
+        match self {
+            Self::Stored(record) => &record.header.uid,
+            Self::Marker(marker) => &marker.uid,
+        }
+    }
+
+    fn revision(&self) -> Revision {
+        match self {
+            Self::Stored(record) => record.revision,
+            Self::Marker(marker) => marker.revision,
+        }
+    }
+
+    fn name(&self, key: &Key) -> pb::ObjectName {
+        // Mirror pods are only for display, and the kubelet must not run them.
+        let is_mirror = matches!(self, Self::Stored(record) if PodHeader::new(record).is_mirror());
+        pb::ObjectName {
+            resource: if is_mirror { "mirrorpods".to_owned() } else { key.resource.clone() },
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
+            uid: self.uid().to_owned(),
+        }
+    }
 }
 
 impl Default for AssignmentTracker {
@@ -131,13 +170,15 @@ impl AssignmentTracker {
             encryptor,
             reported_labels: StringMap::default(),
             cached: BTreeSet::new(),
+            holds: Arc::default(),
         }
     }
 
     /// Resets the tracker and returns the complete assignment of `node` in the given state.
     pub fn full(&mut self, state: &State, node: &str, epoch: u64) -> PendingUpdate {
         let cached = std::mem::take(&mut self.cached);
-        *self = Self { reported_labels: std::mem::take(&mut self.reported_labels), ..Self::new(self.encryptor.take()) };
+        let reported_labels = std::mem::take(&mut self.reported_labels);
+        *self = Self { reported_labels, holds: self.holds.clone(), ..Self::new(self.encryptor.take()) };
         let mut update = self.diff(state, node, epoch);
         update.header.full = true;
         if !cached.is_empty() {
@@ -171,6 +212,20 @@ impl AssignmentTracker {
     pub fn withholds_anything(&self) -> bool {
         self.withheld_pods().next().is_some()
             || self.namespaces.values().any(|namespace| !namespace.selection.over_budget.is_empty())
+    }
+
+    /// Returns whether the node has a pod for which [`Self::recheck_overlap`] is needed.
+    pub fn tracks_overlap(&self) -> bool {
+        self.namespaces.values().any(|namespace| !namespace.overlap.is_empty())
+    }
+
+    /// Checks again which pods may overlap. Returns whether [`Self::changes`] has something to send about that.
+    pub fn recheck_overlap(&mut self, state: &State) -> bool {
+        let mut has_changed = false;
+        for (name, namespace) in &mut self.namespaces {
+            has_changed |= namespace.overlap.recheck(state, name);
+        }
+        has_changed
     }
 
     /// Returns when to call [`Self::changes`] again because the last call skipped a namespace.
@@ -214,6 +269,7 @@ impl AssignmentTracker {
                 Some(pods) => budget::select(state, pods, &mut namespace.cache),
                 None => SelectedObjects::default(),
             };
+            namespace.select_markers(state, name, &self.holds);
             let own_copies = copies.remove(name.as_str()).unwrap_or_default();
             images::select(state, name, &own_copies, &mut namespace.selection);
             let mut bytes = namespace.compare(state, name, &mut update, |_, _| true);
@@ -299,8 +355,12 @@ impl AssignmentTracker {
         content: &Payload,
         (node_name, node): &(String, Option<Arc<Record>>),
     ) -> Result<pb::AssignedObject, EncryptionError> {
+        let object =
+            pb::AssignedObject { name: Some(content.name(key)), revision: content.revision(), ..Default::default() };
         let (record, json) = match content {
-            Payload::OverBudget(pod, reason) => (pod, json!(reason.to_string()).to_string().into_bytes()),
+            Payload::Marker(marker) => {
+                return Ok(pb::AssignedObject { json: json!(marker.reason).to_string().into(), ..object });
+            }
             Payload::Stored(claim) if key.resource == CLAIMS.name => {
                 (claim, volumes::claim_for_node(key, claim).to_string().into_bytes())
             }
@@ -320,14 +380,38 @@ impl AssignmentTracker {
         let check = |node| super::catch_panic(key, || node_fit::check(record, node_name, node, &self.reported_labels));
         Ok(pb::AssignedObject {
             node_fit: node.as_deref().filter(|node| needs_fit && !quarantine::contains(node)).and_then(check).flatten(),
-            name: Some(name_of(key, record)),
-            revision: revision_of(key, record),
             json: json.into(),
+            ..object
         })
     }
 }
 
 impl SentObjects {
+    /// Selects the markers of the selected pods and of their namespace.
+    fn select_markers(&mut self, state: &State, namespace: &str, holds: &WriterHolds) {
+        let pods = &self.selection.objects;
+        self.overlap.select(state, pods);
+        self.markers.clear();
+        let mut add = |resource: &str, name: &str, marker: Marker| {
+            self.markers.insert(Key::new("", resource, namespace, name), marker);
+        };
+
+        // The marker of a pod does not change when the pod does.
+        for (key, reason) in &self.selection.over_budget {
+            let Some(pod) = state.get(key) else { continue };
+            let marker = Marker { uid: pod.header.uid.clone(), revision: pod.created, reason: reason.to_string() };
+            add(markers::OVER_BUDGET, &key.name, marker);
+        }
+        for (key, uid) in self.overlap.overlapping() {
+            add(markers::OVERLAP, &key.name, Marker { uid: uid.to_owned(), revision: 1, reason: String::new() });
+        }
+        if !pods.is_empty()
+            && let Some(reason) = holds.reason(namespace)
+        {
+            add(markers::WRITER_HOLD, namespace, Marker { uid: String::new(), revision: holds.revision, reason });
+        }
+    }
+
     /// Like [`Self::compare`], for the Services of a namespace.
     fn compare_services(&mut self, state: &State, namespace: &str, update: &mut PendingUpdate) -> usize {
         self.selection = budget::select_services(state, namespace);
@@ -346,22 +430,20 @@ impl SentObjects {
         update: &mut PendingUpdate,
         mut admit: impl FnMut(&Key, &Record) -> bool,
     ) -> usize {
-        let SelectedObjects { objects, referenced, volume_secrets, over_budget, refresh_bytes, .. } = &self.selection;
+        let SelectedObjects { objects, referenced, volume_secrets, refresh_bytes, .. } = &self.selection;
+        let stored = |key: &Key| state.get(key).cloned().map(Payload::Stored);
         let keys = objects.iter().chain(referenced.iter().filter(|key| key.namespace == namespace));
-        let mut desired = BTreeMap::from_iter(keys.filter_map(|key| Some((key, (state.get(key)?, None)))));
-        let markers = Vec::from_iter(over_budget.keys().map(|pod| Key::new("", OVER_BUDGET, namespace, &pod.name)));
-        for (marker, (pod, reason)) in markers.iter().zip(over_budget) {
-            desired.extend(state.get(pod).map(|pod| (marker, (pod, Some(reason)))));
-        }
+        let mut desired = BTreeMap::from_iter(keys.filter_map(|key| Some((key, stored(key)?))));
+        desired.extend(self.markers.iter().map(|(key, marker)| (key, Payload::Marker(marker.clone()))));
         let aliases = volume_secrets.iter().map(|secret| Key::new("", VOLUME_SECRETS, &secret.namespace, &secret.name));
         let aliases = Vec::from_iter(aliases);
         for (alias, secret) in aliases.iter().zip(volume_secrets) {
-            desired.extend(state.get(secret).map(|secret| (alias, (secret, None))));
+            desired.extend(stored(secret).map(|secret| (alias, secret)));
         }
         let images = &self.selection.images;
         let namespaced = Vec::from_iter(images.iter().map(|key| Key::new("", &key.resource, namespace, &key.name)));
         for (alias, key) in namespaced.iter().zip(images) {
-            desired.extend(state.get(key).map(|stored| (alias, (stored, None))));
+            desired.extend(stored(key).map(|images| (alias, images)));
         }
 
         let mut bytes = 0;
@@ -369,7 +451,7 @@ impl SentObjects {
         let mut pods_changed = false;
         self.sent.retain(|key, sent| {
             // A different UID means a different object with the same name.
-            let stays = desired.get(key).is_some_and(|(record, _)| record.header.uid == sent.name.uid);
+            let stays = desired.get(key).is_some_and(|payload| payload.uid() == sent.name.uid);
             if !stays {
                 update.removed.push_back(sent.name.clone());
                 configuration_changed |= budget::is_config_map_or_secret(key);
@@ -377,20 +459,21 @@ impl SentObjects {
             }
             stays
         });
-        for (key, (record, reason)) in desired {
-            let revision = revision_of(key, record);
-            if self.sent.get(key).is_some_and(|sent| sent.revision == revision) || !admit(key, record) {
+        for (key, payload) in desired {
+            let revision = payload.revision();
+            if self.sent.get(key).is_some_and(|sent| sent.revision == revision) {
                 continue;
             }
-            let sent = SentVersion { name: name_of(key, record), revision };
+            if let Payload::Stored(record) = &payload {
+                if !admit(key, record) {
+                    continue;
+                }
+                bytes += record.body.len();
+            }
+            let sent = SentVersion { name: payload.name(key), revision };
             pods_changed |= self.sent.insert(key.clone(), sent).is_none() && key.resource == "pods";
             configuration_changed |= budget::is_config_map_or_secret(key);
-            bytes += record.body.len();
-            let content = match reason {
-                Some(reason) => Payload::OverBudget(record.clone(), *reason),
-                None => Payload::Stored(record.clone()),
-            };
-            update.objects.push_back((key.clone(), content));
+            update.objects.push_back((key.clone(), payload));
         }
         // Objects that come and go with their pods are part of ordinary starts and stops.
         if configuration_changed && !pods_changed {
@@ -414,21 +497,6 @@ fn have_services_changed(state: &State, namespace: &str, since: Revision) -> boo
 pub fn pod_cidrs(state: &State, node: &str) -> [String; 2] {
     let header = state.get(&Key::node(node)).map(|record| NodeHeader::new(record));
     header.map(|node| [node.pod_cidr(), node.secondary_pod_cidr()]).unwrap_or_default().map(str::to_owned)
-}
-
-/// Returns the revision under which an object is sent. A pod's over-budget marker does not change when the pod does.
-fn revision_of(key: &Key, record: &Record) -> Revision {
-    if key.resource == OVER_BUDGET { record.created } else { record.revision }
-}
-
-fn name_of(key: &Key, record: &Record) -> pb::ObjectName {
-    pb::ObjectName {
-        // Mirror pods are only for display, and the kubelet must not run them.
-        resource: if PodHeader::new(record).is_mirror() { "mirrorpods".to_owned() } else { key.resource.clone() },
-        namespace: key.namespace.clone(),
-        name: key.name.clone(),
-        uid: record.header.uid.clone(),
-    }
 }
 
 #[cfg(test)]

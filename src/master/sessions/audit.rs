@@ -213,6 +213,7 @@ fn target(node: &str, write: &Write) -> (&'static str, Key) {
         Write::VolumeCreated(volume) => ("update", VOLUMES.key("", &volume.name)),
         Write::VolumeGone(_) => ("delete", VOLUMES.key("", "")),
         Write::SpareCopy(copy) => ("update", WORKLOAD_IMAGES.key("", &copy.workload)),
+        Write::StrayPods(_) => ("update", super::reports::key("")),
         Write::Event(_) => ("create", EVENTS.key(WriteClass::for_write(write).namespace(), "")),
     }
 }

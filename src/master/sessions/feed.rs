@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::assignment::{AssignmentTracker, PendingUpdate};
 use super::writes::QuotaTier;
-use super::{SessionManager, budget, change_signals, sleep_until_some, yield_to_heartbeats};
+use super::{SessionManager, budget, change_signals, check_node, sleep_until_some, yield_to_heartbeats};
 
 /// Size at which an assignment message is ended, in bytes. Its last object can add up to 1.5 MiB.
 const PART_BYTES: usize = 256 << 10;
@@ -29,6 +29,10 @@ const PART_BYTES: usize = 256 << 10;
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which objects withheld from a node are checked again, because they are not watched.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which it is checked again which of a node's pods may overlap. It grows with each session of this master,
+/// so that all of them together check at most 100 nodes in a second.
+const OVERLAP_INTERVAL: Duration = Duration::from_secs(1);
+const OVERLAP_INTERVAL_PER_SESSION: Duration = Duration::from_millis(10);
 /// Maximum number of Events about withheld pods per node and recheck interval.
 const MAX_EVENTS_PER_RECHECK: usize = 16;
 /// After each comparison the assignment task sleeps one millisecond per this many pods, which limits its CPU use.
@@ -40,6 +44,8 @@ pub(super) struct AssignmentFeed {
     pub sessions: SessionManager,
     /// Name of the node that receives the assignment.
     pub node: String,
+    /// UID of that node.
+    pub uid: String,
     /// The objects that were already sent to the node.
     pub tracker: AssignmentTracker,
     /// The queue of assignment messages to the node.
@@ -53,10 +59,12 @@ impl AssignmentFeed {
         let epoch = self.sessions.0.deps.epoch;
         let mut watches = Watches::new(&replica, &self.node, state.revision());
         self.wait_for_first_turn(&state).await;
+        self.tracker.holds = self.sessions.writer_holds(&state);
         let mut update = Some(self.tracker.full(&state, &self.node, epoch));
         let mut revision = state.revision();
         drop(state);
         let mut recheck_at = None;
+        let mut overlap_at = None;
         let mut reported = BTreeSet::new();
         loop {
             watches.set_referenced(&replica, self.tracker.referenced(), revision);
@@ -70,9 +78,13 @@ impl AssignmentFeed {
             if self.tracker.withholds_anything() {
                 recheck_at.get_or_insert_with(|| Instant::now() + RECHECK_INTERVAL);
             }
+            let deferred_until = self.tracker.deferred_until();
+            let holds = self.tracker.holds.clone();
             tokio::select! {
                 Some(()) = watches.signals.next() => {}
-                () = sleep_until_some(self.tracker.deferred_until()) => {}
+                () = sleep_until_some(deferred_until) => {}
+                () = self.sessions.writer_holds_changed(holds) => {}
+                () = overlap_changed(&self.sessions, &mut self.tracker, &mut overlap_at) => {}
                 () = sleep_until_some(recheck_at) => {
                     recheck_at = None;
                     self.report_withheld_pods(&mut reported);
@@ -81,6 +93,11 @@ impl AssignmentFeed {
             wait_for_turn(&self.sessions.0.turns).await;
             watches.drain();
             let state = replica.local_state();
+            if check_node(&state, &self.node, &self.uid).is_err() {
+                // The session ends. The removal of the Node's pods would look like forced deletions to the node.
+                return std::future::pending().await;
+            }
+            self.tracker.holds = self.sessions.writer_holds(&state);
             (update, revision) = (self.tracker.changes(&state, &self.node, epoch), state.revision());
         }
     }
@@ -143,6 +160,22 @@ impl AssignmentFeed {
                     tracing::debug!(%error, "failed to write the Event about a withheld pod");
                 }
             });
+        }
+    }
+}
+
+/// Waits until a pod of the node may overlap that could not, or the reverse. `due` is the time of the next check, and
+/// makes this function cancel-safe.
+async fn overlap_changed(sessions: &SessionManager, tracker: &mut AssignmentTracker, due: &mut Option<Instant>) {
+    if !tracker.tracks_overlap() {
+        return std::future::pending().await;
+    }
+    let interval = || OVERLAP_INTERVAL + OVERLAP_INTERVAL_PER_SESSION * sessions.connected().len() as u32;
+    loop {
+        tokio::time::sleep_until(*due.get_or_insert_with(|| Instant::now() + interval())).await;
+        *due = None;
+        if tracker.recheck_overlap(&sessions.state()) {
+            return;
         }
     }
 }

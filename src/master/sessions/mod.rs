@@ -21,19 +21,22 @@ mod conditions;
 mod exec;
 mod extended_resources;
 mod feed;
+mod holds;
 mod images;
 mod mirrors;
 mod node_creation;
 mod node_fit;
+mod overlap;
 mod ownership;
 mod pings;
 mod rate_limits;
+pub(crate) mod reports;
 pub mod rollback;
 mod session;
 pub(crate) mod stream_relay;
 mod streams;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod transitions;
 mod usage;
 mod volumes;
@@ -147,6 +150,7 @@ base::thread_safe! {
         pings: pings::PendingNodePings,
         claims: ownership::PendingNodeTakeovers,
         baseline: Mutex<Option<rollback::Baseline>>,
+        writer_holds: Mutex<holds::HoldCache>,
         /// The round-trip time between the masters.
         master_round_trip: Mutex<Duration>,
         usages: usage::ReportCache,
@@ -196,6 +200,7 @@ impl SessionManager {
             pings: pings::PendingNodePings::default(),
             claims: ownership::PendingNodeTakeovers::default(),
             baseline: Mutex::default(),
+            writer_holds: Mutex::default(),
             master_round_trip: Mutex::default(),
             usages: usage::ReportCache::default(),
             next_serial: AtomicU64::new(1),
@@ -321,7 +326,9 @@ impl SessionManager {
         }
 
         let mut state = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        check_node(&state, &name, &uid)?;
+        if let Err(status) = check_node(&state, &name, &uid) {
+            return Err(rpc::revocation::with_removal(status, self.record_rejected_node(&state, &name, &uid)));
+        }
         if !self.try_charge(&name, WriteClass::Session, 0) {
             return Err(Status::resource_exhausted(format!("node {name} opens sessions too often")));
         }

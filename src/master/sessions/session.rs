@@ -319,6 +319,7 @@ impl<'a> MessageLoop<'a> {
         let feed = AssignmentFeed {
             sessions: session.sessions.clone(),
             node: session.name.clone(),
+            uid: session.uid.clone(),
             tracker,
             down: assignments,
         };

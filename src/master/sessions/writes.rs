@@ -1,9 +1,9 @@
 //! Handles the writes that a kubelet requests: its Node's status, the status and final deletion of its pods, and Events
-//! about them. The `volumes` module decides those about storage.
+//! about them. The `volumes` module decides those about storage, and `reports` the one about stray pods.
 //!
-//! **Invariant:** a node writes nothing but its own Node's labels and status, its CSINode, and about pods that are
-//! bound to it under the uid it names and their claims; a pod's phase only advances. Every object is decoded as in the
-//! API, and passes the write path of `control::admission` with the node as its user.
+//! **Invariant:** a node writes nothing but its own Node's labels and status, its CSINode, its report, and about pods
+//! that are bound to it under the uid it names and their claims; a pod's phase only advances. Every API object is
+//! decoded as in the API, and passes the write path of `control::admission` with the node as its user.
 
 use std::time::Duration;
 
@@ -154,7 +154,7 @@ impl SessionManager {
             NodeWrite::PodGone(_) | NodeWrite::Mirror(_) => (&*builtin::POD, "", &[Create, Update, Delete]),
             NodeWrite::VolumeGone(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update, Delete]),
             NodeWrite::VolumeCreated(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update]),
-            NodeWrite::SpareCopy(_) => return false,
+            NodeWrite::SpareCopy(_) | NodeWrite::StrayPods(_) => return false,
             NodeWrite::Event(_) => (&*builtin::EVENT, "", &[Create, Update]),
         };
         let state = self.state();
@@ -172,6 +172,10 @@ impl SessionManager {
         let Some(request) = write.write else {
             return respond(400, "write: empty".into());
         };
+        // The node repeats its last report before it has applied the first assignment of this epoch.
+        if matches!(&request, NodeWrite::StrayPods(report) if report.epoch != self.0.deps.epoch) {
+            return respond(200, String::new());
+        }
         let class = WriteClass::for_write(&request);
         let is_busy = class.is_event()
             && (self.0.write_permits.available_permits() < MAX_CONCURRENT_WRITES / 2 || self.overload().is_delayed());
@@ -400,6 +404,7 @@ async fn admit_request(
         NodeWrite::VolumeGone(uid) => control::storage::finish_reclaim(state, node, uid, cx),
         NodeWrite::VolumeCreated(volume) => volumes::volume_created(state, node, volume, cx)?,
         NodeWrite::SpareCopy(copy) => control::images::report(state, node, (&copy.workload, copy.revision), copy.held),
+        NodeWrite::StrayPods(report) => return super::reports::record(state, (node, uid), report, cx.now),
         NodeWrite::CsiDrivers(drivers) => volumes::csi_drivers(state, (node, uid), drivers, rejected_part, cx)?,
         NodeWrite::VolumesInUse(names) => volumes::volumes_in_use(state, (node, uid), names)?,
         NodeWrite::ClaimExpansion(expansion) => volumes::claim_expansion(state, node, expansion, cx)?,

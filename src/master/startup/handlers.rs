@@ -128,6 +128,7 @@ pub fn grpc_api(
 pub fn api_port(
     config: &Config,
     store: &Store,
+    services: &Services,
     operations: &Operations,
     extensions: &Extensions,
     http: Router,
@@ -137,7 +138,7 @@ pub fn api_port(
     let audit = extensions.audit.clone().backends();
     let grpc = audit_layer::with_audit_log(grpc, audit.clone());
 
-    let check_identity = identity_check(store.replica.clone(), config.cluster_id.clone());
+    let check_identity = identity_check(store.replica.clone(), config.cluster_id.clone(), services.sessions.clone());
     let watch_revocation = revocation_watch(store.replica.clone(), check_identity.clone());
     let is_shedding = Some(operations.checks.shedding.is_shedding.subscribe());
     ListenerRequestHandlers { grpc, http: Some(http), check_identity, audit, watch_revocation, is_shedding, bulk: None }
@@ -170,7 +171,7 @@ pub fn peer_port(
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
 
-    let check_node = identity_check(store.replica.clone(), config.cluster_id.clone());
+    let check_node = identity_check(store.replica.clone(), config.cluster_id.clone(), services.sessions.clone());
     ListenerRequestHandlers {
         grpc: Routes::new(peer).prepare().into_axum_router(),
         http: None,

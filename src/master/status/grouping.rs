@@ -188,6 +188,8 @@ fn kind(problem: &Problem) -> (Code, BTreeSet<Code>) {
 /// severity, the kinds take turns, and so do the namespaces.
 pub fn limit(mut problems: Vec<Problem>, max: usize) -> Vec<Problem> {
     problems.sort_by_key(|one| (Reverse(one.severity), one.subject.is_application(), one.consequences.is_empty()));
+    // Two writers do more damage with every second, which no other outage does.
+    problems.sort_by_key(|one| one.code != Code::DuplicateWriter);
 
     let mut namespace_turns = BTreeMap::<&str, usize>::new();
     let mut kind_turns = BTreeMap::<(Code, BTreeSet<Code>), usize>::new();
@@ -269,6 +271,7 @@ pub(super) mod tests {
                 "QuorumLost Cluster//, MasterDamaged Master//a, MasterRolledBack Master//b",
                 "Outage QuorumLost MasterDamaged MasterRolledBack",
             ),
+            ("StoreFull Cluster//, DuplicateWriter Pod/shop/db-0", "Outage DuplicateWriter; Outage StoreFull"),
             ("NoLeader Cluster//, MasterDamaged Master//a", "Outage NoLeader; Degraded MasterDamaged"),
             (
                 "NoLeader Cluster//, MasterNotServing Master//a, MasterUnreachable Master//c",

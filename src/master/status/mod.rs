@@ -25,6 +25,7 @@ pub(crate) mod snapshots;
 mod store;
 mod summary;
 mod write_probe;
+mod writers;
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -247,6 +248,7 @@ impl Reporter {
             problems.extend(addresses::notices(addresses::in_use(&state), &settings.network));
             problems.extend(store::problems(&state, &cluster_settings));
             problems.extend(crate::quarantine::problems(&state));
+            problems.extend(writers::problems(&state, epoch));
             problems.extend(sessions::rollback::problem(&state, epoch));
             problems.extend(control::aggregation::availability::problems(&state));
             problems.extend(control::diagnosis::replacements(&state, &settings));

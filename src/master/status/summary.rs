@@ -151,6 +151,9 @@ fn describe_notices(status: &pb::ClusterStatusResponse) -> &'static str {
 }
 
 fn describe_harm(problems: &[Problem], objects_down: u64) -> String {
+    if let Some(problem) = problems.iter().find(|problem| problem.code == Code::DuplicateWriter) {
+        return format!("{} is in use twice", problem.subject);
+    }
     if let Some(subject) = problems.iter().flat_map(applications_down).next() {
         return match objects_down.saturating_sub(1) {
             0 => format!("{subject} is down"),
@@ -192,6 +195,7 @@ mod tests {
             ("ClockSkew Node//a, Starting Pod/shop/p", "1 problem: attention is needed. 1 workload is still starting"),
             ("ClockSkew Node//a, DiskFull Node//a", "2 problems: redundancy or capacity is lost"),
             ("WritesFailing Cluster//", "1 problem: there is an outage"),
+            ("StoreFull Cluster//, DuplicateWriter Pod/shop/db-0", "2 problems: pod shop/db-0 is in use twice"),
             ("CertificateExpired Ingress/shop/site", "1 problem: ingress shop/site is down"),
         ] {
             let mut status = status(problems.split_terminator(", ").map(parse).collect());

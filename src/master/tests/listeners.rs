@@ -303,7 +303,8 @@ async fn a_master_without_a_leader_does_not_accept_a_deleted_node() {
     let (replica, controls) = replica::memory::start_controlled(state::State::default());
     controls.depose();
     let node = rpc::AuthenticatedCertIdentity::Node { cluster_id: "c".into(), name: "n".into(), uid: "u".into() };
-    assert!(crate::server::revocation::identity_check(replica, "c".into())(&node).is_err());
+    let (sessions, _senders) = crate::sessions::tests::sessions_on(replica.clone(), Default::default());
+    assert!(crate::server::revocation::identity_check(replica, "c".into(), sessions)(&node).is_err());
 }
 
 #[tokio::test]

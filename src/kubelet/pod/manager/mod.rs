@@ -1,8 +1,9 @@
 //! The pod manager: applies assignments, runs one worker per pod, and forwards container runtime events to the workers.
 //!
 //! **Invariants:** assignments older than the last applied one are ignored. A pod that is not marked deleted is stopped
-//! only because an assignment removed it or a full assignment omits it. Containers of unknown pods are left alone until
-//! a full assignment has arrived. A pod is recorded as leaving before any pod of the same assignment starts.
+//! only because an assignment removed it, a full assignment omits it, or the Node was deleted. Containers of unknown
+//! pods are left alone until a full assignment has arrived. A pod is recorded as leaving before any pod of the same
+//! assignment starts, and before the masters learn that the node follows that assignment.
 
 mod sync_loop;
 
@@ -14,17 +15,18 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use objects::quarantine::Suspect;
-use rpc::pb;
+use rpc::{markers, pb};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::node::ownership::NodeOwnership;
 use crate::plan::{self, PodGoal};
+use crate::pod::successor;
 use crate::pod::worker::{DesiredState, PodWorkerContext, has_status, supervise};
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 use crate::store::checkpoint::{CachedObject, STATIC_PODS};
 use crate::store::leaving::{Departure, LeavingPod};
-use crate::store::{Store, key, withheld};
+use crate::store::{Store, key};
 use crate::util::json_text::JsonText;
 pub use sync_loop::CHECKPOINT_START_DELAY;
 use sync_loop::SyncLoop;
@@ -60,6 +62,9 @@ impl PodWorkerHandle {
         if !is_running || known.generation != desired.generation || known.node_fit != desired.node_fit {
             return false;
         }
+        if known.reason_to_wait != desired.reason_to_wait {
+            return false;
+        }
 
         let status = store.read_checkpoint(|checkpoint| checkpoint.pods.get(uid)?.status.clone());
         let Some((pod, status)) = desired.pod.as_ref().zip(status) else { return false };
@@ -85,6 +90,8 @@ pub struct PodManager {
     generation: u64,
     /// Whether a full assignment has arrived since the last search for orphaned pods.
     needs_orphan_cleanup: bool,
+    /// The UIDs of the pods that ran when the kubelet started. `None` once an assignment has confirmed all pods.
+    adopted: Option<BTreeSet<String>>,
 }
 
 impl PodManager {
@@ -103,13 +110,15 @@ impl PodManager {
             runtime_health,
             generation: 0,
             needs_orphan_cleanup: false,
+            adopted: Some(BTreeSet::new()),
         }
     }
 
     /// Manages the node's pods until the future is dropped.
     ///
     /// The checkpointed pods in `alive`, whose sandbox is running, get a worker at once. The others wait up to
-    /// `startup_delay` for an assignment, because they may have been rescheduled while the machine was down.
+    /// `startup_delay` for an assignment, because they may have been rescheduled while the machine was down. Those
+    /// that may have a successor elsewhere get a worker then, but do not start without an assignment.
     pub async fn run(
         mut self,
         assignments: mpsc::Receiver<pb::Assignment>,
@@ -117,6 +126,7 @@ impl PodManager {
         alive: BTreeSet<String>,
         startup_delay: Duration,
     ) {
+        self.adopted = Some(alive.clone());
         self.stop_removed_pods();
         self.start_workers(|uid| alive.contains(uid));
         self.set_static_pods(self.context.store.objects_of(STATIC_PODS));
@@ -202,6 +212,30 @@ impl PodManager {
             tracing::warn!(?position, followed = ?self.context.store.position(), "ignoring an older assignment");
             return false;
         }
+
+        // After a start in a new epoch, the revision is 0 and the objects are those of the old one.
+        let (epoch, revision) = self.context.store.position();
+        let is_new_epoch = epoch < assignment.epoch || revision == 0;
+        self.follow(assignment, is_new_epoch);
+        true
+    }
+
+    /// Stops and forgets all assigned pods, each with its own grace period, because the Node was deleted in `epoch`.
+    /// A later epoch may have restored the Node, so a node that follows one does nothing.
+    fn apply_removal(&mut self, epoch: u64) {
+        let (followed, revision) = self.context.store.position();
+        if epoch < followed {
+            return;
+        }
+
+        tracing::warn!("this node was removed from the cluster; stopping its pods");
+        let revision_proof = self.context.store.read_checkpoint(|checkpoint| checkpoint.revision_proof.clone());
+        let nothing = pb::Assignment { epoch: followed, revision, revision_proof, full: true, ..Default::default() };
+        self.follow(nothing, true);
+    }
+
+    /// Makes the pods follow an assignment. Those that it removes are [`Departure::Lost`] if `loses_pods`.
+    fn follow(&mut self, assignment: pb::Assignment, loses_pods: bool) {
         if !assignment.pod_cidr.is_empty() {
             self.cidr.send_if_modified(|cidr| {
                 let changed = *cidr != assignment.pod_cidr;
@@ -214,9 +248,7 @@ impl PodManager {
         if full {
             self.context.proxy.session_opened(assignment.revision);
         }
-        // After a start in a new epoch, the revision is 0 and the objects are those of the old one.
-        let (epoch, revision) = self.context.store.position();
-        let is_new_epoch = epoch < assignment.epoch || revision == 0;
+        self.adopted = None;
         let was_awaited = self.context.store.read_checkpoint(|checkpoint| checkpoint.awaits_assignment);
         let (fresh, removed) = self.context.store.update_checkpoint(|checkpoint, objects| {
             // Only a restore from a snapshot can take the IPv6 range away.
@@ -235,12 +267,12 @@ impl PodManager {
         let mut namespaces = BTreeSet::new();
         for object in fresh.iter().chain(&removed) {
             let resource = object.resource.as_str();
-            if matches!(resource, "configmaps" | "secrets" | "persistentvolumeclaims" | withheld::RESOURCE) {
+            if matches!(resource, "configmaps" | "secrets" | "persistentvolumeclaims" | markers::OVER_BUDGET) {
                 namespaces.insert(object.namespace.clone());
             }
         }
         for object in removed.iter().filter(|object| object.resource == "pods") {
-            self.remove_pod(object, departure(object, is_new_epoch, &removed), &removed);
+            self.remove_pod(object, departure(object, loses_pods, &removed), &removed);
         }
         self.update_pods(fresh.iter().filter(|object| object.resource == "pods").collect());
         if fresh.iter().any(|object| object.resource == "persistentvolumes") {
@@ -260,7 +292,31 @@ impl PodManager {
         if full {
             self.needs_orphan_cleanup = true;
         }
-        true
+        self.update_reasons_to_wait();
+        self.report_stray_pods();
+    }
+
+    fn reason_to_wait(&self, uid: &str, pod: &core::Pod) -> Option<String> {
+        let is_confirmed = self.adopted.as_ref().is_none_or(|adopted| adopted.contains(uid));
+        successor::reason_to_wait(&self.context.store, pod, is_confirmed)
+    }
+
+    /// Tells each worker whose pod may start now, or must wait for another reason.
+    fn update_reasons_to_wait(&self) {
+        for (uid, handle) in self.workers.iter().filter(|(_, handle)| handle.stopping.is_none()) {
+            let Some(pod) = handle.desired.borrow().pod.clone() else { continue };
+            let reason = self.reason_to_wait(uid, &pod);
+            if handle.desired.borrow().reason_to_wait != reason {
+                handle.desired.send_modify(|desired| desired.reason_to_wait = reason);
+            }
+        }
+    }
+
+    /// Tells the masters which pods may still run here without their knowledge. That is not known before an assignment.
+    fn report_stray_pods(&self) {
+        if self.adopted.is_none() {
+            self.context.outbox.push_stray_pods(self.context.store.stray_pods());
+        }
     }
 
     /// Stops a pod that is no longer assigned, or is quarantined. `removed` holds the objects that left with it.
@@ -350,6 +406,7 @@ impl PodManager {
             self.generation += 1;
         }
         let mut desired = DesiredState {
+            reason_to_wait: self.reason_to_wait(&object.uid, &pod),
             pod: Some(Arc::new(pod)),
             desired_state: stopping.map_or(PodGoal::Run, |since| PodGoal::Stop { grace_seconds: grace, since }),
             assigned: true,
@@ -414,6 +471,7 @@ impl PodManager {
             desired_state: order,
             assigned: false,
             node_fit: Default::default(),
+            reason_to_wait: None,
             generation: 0,
         };
         self.spawn(uid, "", Some(since), desired);
@@ -424,13 +482,13 @@ impl PodManager {
 ///
 /// Within an epoch, the masters remove an unfinished pod only when its grace period is zero: by the user's choice, or
 /// because this node has reported its end. So the removal is all that a node needs to learn, however late.
-fn departure(pod: &CachedObject, is_new_epoch: bool, removed: &[CachedObject]) -> Departure {
-    if is_new_epoch {
+fn departure(pod: &CachedObject, is_lost: bool, removed: &[CachedObject]) -> Departure {
+    if is_lost {
         return Departure::Lost;
     }
 
     // Any deletion removes a finished pod at once, and so it does a quarantined one, whose objects are withheld.
-    let is_withheld = removed.iter().any(|object| object.resource == withheld::RESOURCE && object.uid == pod.uid);
+    let is_withheld = removed.iter().any(|object| object.resource == markers::OVER_BUDGET && object.uid == pod.uid);
     let Ok(core::Pod { status, .. }) = pod.decode() else { return Departure::Deleted };
     let is_finished = matches!(status.and_then(|status| status.phase).as_deref(), Some("Succeeded" | "Failed"));
     if is_withheld || is_finished { Departure::Deleted } else { Departure::ForceDeleted }

@@ -50,6 +50,8 @@ pub(super) struct SyncLoop {
     static_pods: watch::Receiver<Vec<CachedObject>>,
     bridge: watch::Receiver<BridgeState>,
     host_ips: watch::Receiver<Vec<IpAddr>>,
+    removals: watch::Receiver<Option<u64>>,
+    departures: watch::Receiver<()>,
     /// `None` while the container runtime is not connected.
     events: Option<EventStream>,
     /// Set while the checkpointed pods wait for an assignment.
@@ -69,11 +71,16 @@ impl SyncLoop {
         static_pods: watch::Receiver<Vec<CachedObject>>,
         startup_delay: Duration,
     ) -> Self {
+        let mut removals = manager.context.store.removed_in_epoch.subscribe();
+        // The session may have started first.
+        removals.mark_changed();
         Self {
             assignments,
             static_pods,
             bridge: manager.context.bridge.state.subscribe(),
             host_ips: manager.context.host_ips.clone(),
+            removals,
+            departures: manager.context.store.pod_left.subscribe(),
             events: None,
             startup_timer: timer(startup_delay),
             subscribe_timer: timer(Duration::ZERO),
@@ -93,6 +100,8 @@ impl SyncLoop {
             let _pending = rounds.begin();
             tokio::select! {
                 Some(assignment) = self.assignments.recv() => self.on_assignment(assignment),
+                Ok(()) = self.removals.changed() => self.on_removal(),
+                Ok(()) = self.departures.changed() => self.manager.report_stray_pods(),
                 () = finish(&mut self.startup_timer) => self.on_startup_timeout(),
                 Ok(()) = self.host_ips.changed() => self.on_address_change(),
                 () = finish(&mut self.subscribe_timer) => self.subscribe(),
@@ -122,6 +131,15 @@ impl SyncLoop {
             self.startup_timer = None;
             self.manager.start_workers(|_| true);
         }
+    }
+
+    fn on_removal(&mut self) {
+        let Some(epoch) = *self.removals.borrow_and_update() else { return };
+        // The assignments of the last session must not bring the pods back.
+        while let Ok(assignment) = self.assignments.try_recv() {
+            self.on_assignment(assignment);
+        }
+        self.manager.apply_removal(epoch);
     }
 
     fn on_startup_timeout(&mut self) {

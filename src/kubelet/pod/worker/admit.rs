@@ -6,9 +6,9 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::WAITING_FOR_PREDECESSOR;
 
-use super::PodWorkerContext;
 use super::error::Postponed;
 use super::facts::PodFacts;
+use super::{DesiredState, PodWorkerContext};
 use crate::eviction::pressure;
 use crate::plan::allocation::PodResourceAllocation;
 use crate::plan::{DEFERRED_RETRY_INTERVAL, PodGoal};
@@ -135,17 +135,18 @@ pub fn allocated(checkpoint: &PodCheckpoint, pod: &Arc<core::Pod>) -> Arc<core::
     }
 }
 
-/// Records the leaving pod for which a pod without running containers must wait.
+/// Records the pod, on this node or another, for which a pod without running containers must wait.
 pub fn find_predecessor(
     context: &PodWorkerContext,
     facts: &mut PodFacts,
     pod: &core::Pod,
-    goal: PodGoal,
+    desired: &DesiredState,
     containers: &[RuntimeContainer],
 ) {
     let is_running = containers.iter().any(RuntimeContainer::is_running);
-    let is_starting = goal == PodGoal::Run && !facts.checkpoint.finished && !is_running;
-    let predecessor = if is_starting { context.store.predecessor(pod) } else { None };
+    let is_starting = desired.desired_state == PodGoal::Run && !facts.checkpoint.finished && !is_running;
+    let find = || context.store.predecessor(pod).or_else(|| desired.reason_to_wait.clone());
+    let predecessor = if is_starting { find() } else { None };
     if predecessor != facts.state.predecessor
         && let Some(message) = &predecessor
     {

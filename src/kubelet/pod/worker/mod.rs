@@ -93,6 +93,8 @@ pub struct DesiredState {
     pub assigned: bool,
     /// The result of the master's admission checks.
     pub node_fit: FitResult,
+    /// Why the pod must not start: another node may run its successor or its predecessor.
+    pub reason_to_wait: Option<String>,
     /// Incremented when an object that the pod uses may have changed.
     pub generation: u64,
 }

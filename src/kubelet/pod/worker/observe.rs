@@ -56,7 +56,7 @@ impl PodWorker {
             if goal == PodGoal::Run {
                 self.admission.check(&self.context, &mut self.facts, pod, &desired.node_fit, &containers)?;
             }
-            admit::find_predecessor(&self.context, &mut self.facts, pod, goal, &containers);
+            admit::find_predecessor(&self.context, &mut self.facts, pod, desired, &containers);
             lease::sync(&self.context, &mut self.facts, pod, &containers).await;
             Box::pin(self.observe_mounts(pod, goal, &containers)).await;
         }

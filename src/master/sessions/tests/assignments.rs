@@ -184,7 +184,8 @@ async fn pods_beyond_the_budget_of_their_namespace_are_withheld_with_an_event() 
     let (sessions, _senders) = sessions(state);
     let (down, mut parts) = mpsc::channel(100);
     let assigned = AssignmentTracker::default();
-    let feed = AssignmentFeed { sessions: sessions.clone(), node: "n1".into(), tracker: assigned, down };
+    let feed =
+        AssignmentFeed { sessions: sessions.clone(), node: "n1".into(), uid: "n1".into(), tracker: assigned, down };
     let _feed = AbortOnDropHandle::new(tokio::spawn(feed.run(sessions.state())));
     let mut full = parts.recv().await.expect("an assignment");
     while full.is_partial {

@@ -7,6 +7,7 @@ mod duplicates;
 mod heartbeats;
 mod node_writes;
 mod old_store;
+mod successors;
 mod volumes;
 
 use control::context::EncryptionError;
@@ -29,7 +30,7 @@ impl SecretEncryptor for PlaintextTestEncryptor {
 }
 
 /// The senders of the masters' addresses and CAs. Sessions end when they are dropped.
-pub(super) type SessionWatchSenders = (watch::Sender<Vec<String>>, watch::Sender<pb::Trust>);
+pub(crate) type SessionWatchSenders = (watch::Sender<Vec<String>>, watch::Sender<pb::Trust>);
 
 pub(super) fn sessions(state: State) -> (SessionManager, SessionWatchSenders) {
     sessions_with_services(state, control::Services::default())
@@ -39,7 +40,7 @@ fn sessions_with_services(state: State, services: control::Services) -> (Session
     sessions_on(replica::memory::start_with(state), services)
 }
 
-fn sessions_on(replica: Replica, services: control::Services) -> (SessionManager, SessionWatchSenders) {
+pub(crate) fn sessions_on(replica: Replica, services: control::Services) -> (SessionManager, SessionWatchSenders) {
     sessions_with_encryptor(replica, services, Arc::new(PlaintextTestEncryptor))
 }
 
@@ -70,22 +71,23 @@ fn sessions_with_encryptor(
 }
 
 fn put(resource: &str, object: &Value) -> Command {
+    let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
     let put = control::object::record::put(
-        objects::ServedKindSet::builtin().by_resource("", resource).expect("a kind"),
+        objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind"),
         object,
     )
     .expect("an object");
     Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }
 }
 
-fn store(state: &mut State, resource: &str, object: &Value) {
+pub(crate) fn store(state: &mut State, resource: &str, object: &Value) {
     let applied = state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &put(resource, object));
     assert_eq!(applied.outcome.rejection, None);
 }
 
 /// Returns a state with the Ready nodes `n1` and `n2` on two machines, and the namespaces `default`, `tenant` and
 /// `other`.
-fn cluster() -> State {
+pub(crate) fn cluster() -> State {
     let mut state = State::default();
     for name in ["default", "tenant", "other"] {
         store(&mut state, "namespaces", &json!({"metadata": {"name": name, "uid": name}}));
@@ -109,4 +111,18 @@ fn node_status(address: &str, boot_id: &str) -> Value {
 fn pod(namespace: &str, name: &str, phase: &str) -> Value {
     json!({"metadata": {"name": name, "namespace": namespace, "uid": name},
         "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "i"}]}, "status": {"phase": phase}})
+}
+
+/// Returns a stray pod that writes to the claim `data`.
+pub(crate) fn stray(namespace: &str, name: &str) -> pb::StrayPod {
+    let (namespace, name) = (namespace.into(), name.into());
+    pb::StrayPod { namespace, name, uid: "stray".into(), writes_shared_storage: true, claims: vec!["data".into()] }
+}
+
+/// Stores the report of a node whose UID is its name.
+pub(crate) fn report(state: &mut State, node: &str, epoch: u64, pods: Vec<pb::StrayPod>) {
+    let command = reports::record(state, (node, node), &pb::StrayPods { epoch, pods }, jiff::Timestamp::UNIX_EPOCH);
+    let command = command.expect("a valid report").expect("a changed report");
+    let applied = state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &command);
+    assert_eq!(applied.outcome.rejection, None);
 }

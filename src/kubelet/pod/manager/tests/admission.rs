@@ -143,8 +143,7 @@ async fn a_pod_whose_objects_are_withheld_waits_and_a_running_one_keeps_its_file
     let mut spec = sample();
     spec["volumes"] = json!([{"name": "v", "configMap": {"name": "m", "optional": true}}]);
     let pod = pod("a", spec);
-    let marker =
-        pb::AssignedObject { json: r#""too large""#.into(), ..assigned(crate::store::withheld::RESOURCE, 1, &pod) };
+    let marker = pb::AssignedObject { json: r#""too large""#.into(), ..assigned(markers::OVER_BUDGET, 1, &pod) };
     let withheld = |revision| {
         let objects = vec![assigned("pods", 1, &pod), marker.clone()];
         pb::Assignment { epoch: 1, revision, full: true, objects, ..Default::default() }

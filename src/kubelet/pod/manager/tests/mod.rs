@@ -32,6 +32,7 @@ mod secrets;
 mod shutdown;
 mod storage;
 mod stuck;
+mod successors;
 mod syncs;
 mod test_pod;
 

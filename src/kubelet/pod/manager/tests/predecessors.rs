@@ -4,10 +4,10 @@ use objects::kinds::WAITING_FOR_PREDECESSOR;
 
 use super::*;
 
-const GRACE_SECONDS: i64 = 3600;
+pub(super) const GRACE_SECONDS: i64 = 3600;
 
 /// Returns a pod that runs until its grace period ends or the test stops it.
-fn slow(uid: &str, name: &str) -> Value {
+pub(super) fn slow(uid: &str, name: &str) -> Value {
     let mut pod = pod(uid, sample());
     pod["metadata"]["name"] = name.into();
     pod["spec"]["terminationGracePeriodSeconds"] = GRACE_SECONDS.into();
@@ -22,11 +22,11 @@ fn deleted(pod: &Value) -> Value {
     pod
 }
 
-fn running_uids(runtime: &HollowRuntime) -> BTreeSet<String> {
+pub(super) fn running_uids(runtime: &HollowRuntime) -> BTreeSet<String> {
     runtime.all_running().iter().map(|container| container.label(label::POD_UID).to_owned()).collect()
 }
 
-fn finish(runtime: &HollowRuntime, uid: &str) {
+pub(super) fn finish(runtime: &HollowRuntime, uid: &str) {
     for container in runtime.all_running() {
         if container.label(label::POD_UID) == uid && !container.is_sandbox() {
             runtime.exit_container(&container.id, 0);
@@ -36,20 +36,20 @@ fn finish(runtime: &HollowRuntime, uid: &str) {
 
 impl PodManagerFixture {
     /// Sends the full assignment of a new epoch.
-    async fn restore(&self, pods: &[&Value]) {
+    pub(super) async fn restore(&self, pods: &[&Value]) {
         let objects = pods.iter().map(|pod| assigned("pods", 1, pod)).collect();
         let assignment = pb::Assignment { epoch: 2, revision: 1, full: true, objects, ..Default::default() };
         self.assignments.send(assignment).await.expect("the node runs");
     }
 
-    async fn waiting(&self, uid: &str) {
+    pub(super) async fn waiting(&self, uid: &str) {
         let waits =
             |status: &Value| status["containerStatuses"][0]["state"]["waiting"]["reason"] == WAITING_FOR_PREDECESSOR;
         self.status(uid, "a pod that waits for its predecessor", waits).await;
     }
 
     /// Waits until the pod's preStop hook has started, and returns its grace period in seconds.
-    async fn grace_seconds(&self, uid: &str) -> i64 {
+    pub(super) async fn grace_seconds(&self, uid: &str) -> i64 {
         let search = async {
             loop {
                 let terminations = self.shared.store.pod_checkpoint(uid).terminations;
