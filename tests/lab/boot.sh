@@ -1,5 +1,5 @@
 # Becomes process 1 of a systemd machine. It gets no disks, cannot set the clock or load modules, and of the kernel's settings can
-# change only those of its own network. Usage, in new namespaces: bash boot.sh DIR NAME
+# change only those of its own network. Usage, in new namespaces: bash boot.sh DIR NAME SHARED-DIR
 # shellcheck shell=bash
 set -euo pipefail
 umask 022
@@ -14,6 +14,8 @@ for name in docker containerd hactl; do
     mkdir -p "root/var/lib/$name"
     mount --bind "var/$name" "root/var/lib/$name"
 done
+mkdir -p ../shared "root$3"
+mount --bind ../shared "root$3"
 cat /proc/sys/kernel/random/uuid >boot_id
 exec 3>pid
 cd root

@@ -22,7 +22,8 @@ pub enum Direction {
 /// Something that goes wrong on one machine until it is healed. [`Backend::Processes`] has no network faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// No packet enters or leaves, while the machine's interface stays up. It outlasts a power cycle.
+    /// No packet enters or leaves, while the machine's interface stays up. It outlasts a power cycle, and can
+    /// begin or end while the machine is off.
     Unplug,
     /// The interface is down and has lost its routes. It outlasts a power cycle. Needs [`Backend::Namespaces`].
     LinkDown,
@@ -122,6 +123,10 @@ impl Machine {
 
     fn set_fault(&self, fault: Fault, is_active: bool) -> Result<()> {
         ensure!(self.supports(fault), "the machine's backend or spec does not support it");
+        // The next boot applies it.
+        if fault == Fault::Unplug && !self.state().is_on {
+            return Ok(());
+        }
         ensure!(matches!(fault, Fault::PowerOff | Fault::Reboot) || self.state().is_on, "the machine is off");
         let name = self.name();
         match fault {

@@ -41,7 +41,7 @@ pub use fault::{Direction, Fault, drop_rules};
 use host::Host;
 pub use machine::{Disk, Machine, ProcessSignal, Spec};
 pub use network::{Stack, ipv6_of, isolate_process};
-pub use systemd::{images, unless_gone};
+pub use systemd::{SHARED_DIR, images, unless_gone};
 
 /// What a lab's machines are made of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::{Lab, Machine, run, shell_quote};
+use crate::{Lab, Machine, Topology, run, shell_quote};
 
 /// The path of the snapshot on a lab machine.
 const SNAPSHOT: &str = "/root/all.snapshot";
@@ -60,6 +60,15 @@ impl Lab {
         master.sh(&format!("echo {key} >{RECOVERY_KEY}"))?;
         let flags = format!("--recovery-key-file {RECOVERY_KEY} --yes --start");
         master.sh(&format!("hactl cluster snapshot restore {SNAPSHOT} {flags}")).map(drop)
+    }
+
+    /// Makes a worker whose Node was deleted leave by force, and join again through the master `via` with default settings.
+    ///
+    /// # Errors
+    /// When a command fails.
+    pub fn rejoin(&self, worker: &Machine, via: &Machine) -> Result<()> {
+        worker.sh("hactl cluster leave --force")?;
+        self.join(worker, via, &Topology::default())
     }
 }
 

@@ -17,6 +17,9 @@ use crate::{Backend, Disk, Lab, Machine, run, wait_for};
 
 pub(crate) const PROGRAM: &str = "/usr/local/bin/hactl";
 pub(crate) const DATA_DIR: &str = "/var/lib/hactl";
+/// A directory that has the same contents on all systemd machines of a lab, as the mount of a file server does. No fault
+/// of the network affects it.
+pub const SHARED_DIR: &str = "/srv/shared";
 const SHIM: &str = "/usr/local/lib/lab-shim.so";
 /// Embedded, because the build cache can outlive the checkout in which this crate was compiled.
 const IMAGE_SCRIPT: &str = include_str!("../systemd-lab-image");
@@ -131,7 +134,7 @@ impl Machine {
             r#"eval "$LAB_SCRIPT""#,
             "boot",
         ]);
-        self.spawn("console", command.arg(self.dir()).arg(self.name()))?;
+        self.spawn("console", command.arg(self.dir()).arg(self.name()).arg(SHARED_DIR))?;
 
         let check = "systemctl is-system-running | grep -xE 'running|degraded' || { systemctl list-jobs; exit 1; }";
         wait_for("systemd boots", BOOT_TIMEOUT, || self.sh(check).map(drop)).with_context(|| self.log_tail("console"))

@@ -79,6 +79,11 @@ fn network_faults_drop_packets_until_they_are_healed() {
         victim.inject(Fault::PowerOff)?;
         victim.heal(Fault::PowerOff)?;
         assert!(send(&peer, &victim).is_err(), "the machine is still unplugged");
+        victim.heal(Fault::Unplug)?;
+        victim.inject(Fault::PowerOff)?;
+        victim.inject(Fault::Unplug)?;
+        victim.heal(Fault::PowerOff)?;
+        assert!(send(&peer, &victim).is_err(), "the machine was unplugged while it was off");
 
         for fault in [Fault::StallDisk, Fault::ReadOnlyDisk, Fault::ShiftClock(1)] {
             assert!(victim.inject(fault).is_err(), "{fault:?} needs another spec");
@@ -260,6 +265,9 @@ fn faults_affect_a_systemd_machine_until_they_are_healed() {
         let peer = lab.add(Spec::new("peer", 2, Role::Node))?;
         check_network_fault(&victim, &peer, Fault::Unplug)?;
         check_network_fault(&victim, &peer, Fault::CutFrom(peer.address()))?;
+
+        victim.sh(&format!("echo text >{}/file", lab::SHARED_DIR))?;
+        assert_eq!(peer.sh(&format!("cat {}/file", lab::SHARED_DIR))?, "text");
 
         peer.inject(Fault::StallRuntime)?;
         peer.sh("docker ps")?;
