@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use http::Method;
 use lab::{Backend, Fault, Lab, Topology};
+use objects::kinds::annotations::STATELESS;
 use serde_json::json;
 
 use super::trials::cluster::{
@@ -158,7 +159,7 @@ async fn deploy_from_registry(cluster: &Cluster, name: &str, megabytes: u32) -> 
     Ok(pinned.trim().to_owned())
 }
 
-/// Creates one replica that prefers the victim, and waits until it serves.
+/// Creates one stateless replica that prefers the victim, and waits until it serves.
 async fn deploy(cluster: &Cluster, image: &str) -> Result<()> {
     let probe = json!({"httpGet": {"path": "/", "port": 8080}, "periodSeconds": 1, "timeoutSeconds": 10});
     let victim = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [VICTIM_MASTER]});
@@ -170,7 +171,8 @@ async fn deploy(cluster: &Cluster, image: &str) -> Result<()> {
     });
     let labels = json!({"name": "web"});
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
-    cluster.create(DEPLOYMENTS, &json!({"metadata": {"name": "web", "labels": labels}, "spec": spec})).await?;
+    let metadata = json!({"name": "web", "labels": labels, "annotations": {STATELESS: "true"}});
+    cluster.create(DEPLOYMENTS, &json!({"metadata": metadata, "spec": spec})).await?;
 
     let spec = json!({"type": "NodePort", "selector": labels, "ports": [{"port": 8080, "nodePort": NODE_PORT}]});
     cluster.create(SERVICES, &json!({"metadata": {"name": "web"}, "spec": spec})).await?;

@@ -11,6 +11,7 @@ use futures::future::try_join_all;
 use http::Method;
 use lab::{Disk, Fault, Lab, Role, Spec, Topology};
 use objects::kinds::PENALTY;
+use objects::kinds::annotations::STATELESS;
 use problem::Code;
 use serde_json::{Value, json};
 
@@ -122,7 +123,7 @@ impl Cluster {
         self.create("/apis/networking.k8s.io/v1/namespaces/default/ingresses", &ingress).await
     }
 
-    /// Creates a Deployment of one pod with the label `app`.
+    /// Creates a stateless Deployment of one pod with the label `app`.
     pub async fn deploy(&self, name: &str, app: &str, placement: Placement<'_>) -> Result<()> {
         let probe = json!({"httpGet": {"path": "/healthz", "port": 8080}, "periodSeconds": 2, "timeoutSeconds": 3});
         let container = json!({"name": "web", "image": "hactl.local/sample:1", "readinessProbe": probe});
@@ -139,7 +140,8 @@ impl Cluster {
         let labels = json!({"name": name, "app": app});
         let template = json!({"metadata": {"labels": labels}, "spec": pod});
         let spec = json!({"selector": {"matchLabels": labels}, "template": template});
-        self.create(DEPLOYMENTS, &json!({"metadata": {"name": name, "labels": labels}, "spec": spec})).await
+        let metadata = json!({"name": name, "labels": labels, "annotations": {STATELESS: "true"}});
+        self.create(DEPLOYMENTS, &json!({"metadata": metadata, "spec": spec})).await
     }
 
     /// Returns the node of a Deployment's Ready pod, and fails if there is none.

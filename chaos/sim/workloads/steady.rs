@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use control::object::header::{NodeHeader, PodHeader};
 use http::Method;
+use objects::kinds::annotations;
 use serde_json::{Value, json};
 use state::{Record, Resource};
 
@@ -61,7 +62,7 @@ pub async fn deploy(cluster: &SimCluster) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns a Deployment or StatefulSet whose container and `app` label have its name.
+/// Returns a StatefulSet, or a Deployment that is declared stateless. Its container and `app` label have its name.
 pub fn manifest(kind: &str, name: &str, replicas: usize) -> Value {
     let mut manifest = json!({
         "apiVersion": "apps/v1",
@@ -78,6 +79,8 @@ pub fn manifest(kind: &str, name: &str, replicas: usize) -> Value {
     });
     if kind == "StatefulSet" {
         manifest["spec"]["serviceName"] = json!(name);
+    } else {
+        manifest["metadata"]["annotations"] = json!({annotations::STATELESS: "true"});
     }
     if name == FENCED {
         manifest["spec"]["template"]["metadata"]["annotations"] = json!({"hactl.io/at-most-once": "true"});
