@@ -2,8 +2,11 @@
 
 use std::fmt;
 
+use objects::kinds::annotations::STATELESS;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+use super::Runner;
 
 /// The namespace of all applications. Their pods have the label `app`, with the application's name.
 pub const NAMESPACE: &str = "default";
@@ -11,7 +14,7 @@ pub const NAMESPACE: &str = "default";
 pub const CONTAINER: &str = "app";
 /// The port of each application and of its Service.
 pub const PORT: u16 = 8080;
-/// Where an application's volume is mounted.
+/// The directory in which an application keeps its data, unless that is [`Storage::Elsewhere`].
 pub const DATA_PATH: &str = "/data";
 /// Follows the name of an application that needs a peer in the name of its headless Service, which also publishes pods
 /// that are not Ready. The pod `db-1` has the DNS name `db-1.db-peers.default.svc.cluster.local`.
@@ -35,8 +38,10 @@ pub struct Application {
     pub needs_peer: bool,
     /// Whether it has a readiness probe. Without one, it is Ready before it serves.
     pub has_probe: bool,
-    /// Its volume, which is at [`DATA_PATH`] if it has data.
+    /// Where it keeps its data.
     pub storage: Storage,
+    /// Whether its workload has the annotation `hactl.io/stateless`. Its `emptyDir` is then a cache, without records.
+    pub is_declared_stateless: bool,
     /// How its pods are replaced.
     pub strategy: Strategy,
     /// The value of its own PriorityClass, or 0 for none.
@@ -67,16 +72,45 @@ pub enum Storage {
     Claim,
     /// Such a claim for each pod of a StatefulSet.
     ClaimTemplate,
+    /// A claim on a file system that all machines share, and that no fault of their network affects.
+    SharedClaim(AccessMode),
+    /// A `VOLUME` of its image. Its manifest has no volume.
+    ImageVolume,
+    /// The writable layer of its container. Its manifest has no volume.
+    Layer,
+    /// Another system, whose jobs it must do once each. Its manifest has no volume.
+    Elsewhere,
+}
+
+/// The access mode of a claim. The application has a single writer, whatever the mode allows.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub enum AccessMode {
+    /// One node may mount the volume.
+    ReadWriteOnce,
+    /// One pod may mount it.
+    ReadWriteOncePod,
+    /// Any number of nodes may mount it.
+    ReadWriteMany,
 }
 
 impl Storage {
-    /// Returns whether there is a volume at [`DATA_PATH`].
+    /// Returns whether the application writes data.
     pub fn has_data(self) -> bool {
         !matches!(self, Self::Stateless | Self::Scratch)
     }
 
-    pub(super) fn is_claim(self) -> bool {
+    /// Returns whether it is a claim on a node's own disk.
+    pub(super) fn is_local_claim(self) -> bool {
         matches!(self, Self::Claim | Self::ClaimTemplate)
+    }
+
+    pub(super) fn is_shared_claim(self) -> bool {
+        matches!(self, Self::SharedClaim(_))
+    }
+
+    /// Returns whether each pod has its own data or none, and a manifest that shows it.
+    pub(super) fn allows_replicas(self) -> bool {
+        matches!(self, Self::Stateless | Self::Scratch | Self::EmptyDir | Self::ClaimTemplate)
     }
 }
 
@@ -108,9 +142,26 @@ pub enum Resource {
 }
 
 impl Application {
-    /// Returns a stateless Deployment of one pod that starts at once and has a probe.
+    /// Returns a Deployment of one pod that has no data, declares nothing, starts at once and has a probe.
     pub(super) fn new(name: &str) -> Self {
         Self { name: name.to_owned(), replicas: 1, has_probe: true, ..Self::default() }
+    }
+
+    /// Returns such a Deployment that is declared stateless.
+    pub(super) fn stateless(name: &str) -> Self {
+        Self { is_declared_stateless: true, ..Self::new(name) }
+    }
+
+    /// Returns whether its containers keep a [`super::Journal`].
+    pub fn keeps_records(&self) -> bool {
+        self.storage.has_data() && !self.is_declared_stateless && self.hog.is_none()
+    }
+
+    /// Returns whether it can do what its number of replicas and its annotation declare.
+    pub(super) fn is_truthful(&self) -> bool {
+        let declares = self.replicas > 1 || self.is_declared_stateless;
+        let has_lasting_data = self.storage.is_local_claim();
+        (!declares || self.storage.allows_replicas()) && !(self.is_declared_stateless && has_lasting_data)
     }
 
     /// Returns whether the pod with this name belongs to the application.
@@ -137,8 +188,8 @@ impl Application {
     }
 
     /// Returns its objects in the order of their creation, each after the API path of its collection. All but the
-    /// headless Service have the application's name. `container` is that of [`super::Runner::container`].
-    pub fn manifests(&self, container: Value, node_cpu_millis: u64) -> Vec<(String, Value)> {
+    /// headless Service have the application's name.
+    pub(super) fn manifests(&self, runner: &dyn Runner, node_cpu_millis: u64) -> Vec<(String, Value)> {
         let object = |version: &str, kind: &str, mut fields: Value| {
             fields["apiVersion"] = json!(version);
             fields["kind"] = json!(kind);
@@ -162,8 +213,18 @@ impl Application {
             let class = object("scheduling.k8s.io/v1", "PriorityClass", json!({"value": self.priority}));
             manifests.push(("/apis/scheduling.k8s.io/v1/priorityclasses".to_owned(), class));
         }
-        let claim_spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}});
-        if self.storage == Storage::Claim {
+        let size = json!({"storage": "16Mi"});
+        let mut claim_spec = json!({"accessModes": [AccessMode::ReadWriteOnce], "resources": {"requests": size}});
+        if let Storage::SharedClaim(mode) = self.storage {
+            let source = json!({"path": runner.shared_directory(self), "type": "DirectoryOrCreate"});
+            let spec = json!({"accessModes": [mode], "capacity": size, "hostPath": source});
+            let volume = object("v1", "PersistentVolume", json!({"spec": spec}));
+            manifests.push(("/api/v1/persistentvolumes".to_owned(), volume));
+            claim_spec["accessModes"] = json!([mode]);
+            claim_spec["storageClassName"] = json!("");
+            claim_spec["volumeName"] = json!(self.name);
+        }
+        if matches!(self.storage, Storage::Claim | Storage::SharedClaim(_)) {
             let claim = object("v1", "PersistentVolumeClaim", json!({"spec": claim_spec}));
             manifests.push((format!("/api/v1/namespaces/{NAMESPACE}/persistentvolumeclaims"), claim));
         }
@@ -173,7 +234,7 @@ impl Application {
             manifests.push((format!("/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets"), budget));
         }
 
-        let pod = self.pod_spec(container, node_cpu_millis);
+        let pod = self.pod_spec(runner.container(self), node_cpu_millis);
         let template = json!({"metadata": {"labels": {"app": self.name}}, "spec": pod});
         let mut spec = json!({"selector": selector, "template": template});
         if self.strategy != Strategy::Daemon {
@@ -188,7 +249,11 @@ impl Application {
             Strategy::Recreate => spec["strategy"] = json!({"type": "Recreate"}),
             Strategy::Stateful => spec["serviceName"] = json!(peers),
         }
-        manifests.push((self.collection(), object("apps/v1", self.kind(), json!({"spec": spec}))));
+        let mut workload = object("apps/v1", self.kind(), json!({"spec": spec}));
+        if self.is_declared_stateless {
+            workload["metadata"]["annotations"] = json!({STATELESS: "true"});
+        }
+        manifests.push((self.collection(), workload));
         manifests
     }
 
@@ -198,11 +263,12 @@ impl Application {
         if self.cpu_percent > 0 {
             container["resources"]["requests"]["cpu"] = json!(format!("{}m", node_cpu_millis * self.cpu_percent / 100));
         }
-        if self.storage != Storage::Stateless {
+        let volume = self.volume();
+        if volume.is_some() || self.storage == Storage::ClaimTemplate {
             let path = if self.storage.has_data() { DATA_PATH } else { "/tmp" };
             container["volumeMounts"] = json!([{"name": "data", "mountPath": path}]);
         }
-        if let Some(volume) = self.volume() {
+        if let Some(volume) = volume {
             spec["volumes"] = json!([volume]);
         }
         if self.priority > 0 {
@@ -219,13 +285,19 @@ impl Application {
 
     fn volume(&self) -> Option<Value> {
         match self.storage {
-            Storage::Stateless | Storage::ClaimTemplate => None,
+            Storage::Stateless
+            | Storage::ClaimTemplate
+            | Storage::ImageVolume
+            | Storage::Layer
+            | Storage::Elsewhere => None,
             Storage::Scratch | Storage::EmptyDir => Some(json!({"name": "data", "emptyDir": {}})),
             Storage::HostPath => {
                 let path = format!("/var/tmp/chaos/{}", self.name);
                 Some(json!({"name": "data", "hostPath": {"path": path, "type": "DirectoryOrCreate"}}))
             }
-            Storage::Claim => Some(json!({"name": "data", "persistentVolumeClaim": {"claimName": self.name}})),
+            Storage::Claim | Storage::SharedClaim(_) => {
+                Some(json!({"name": "data", "persistentVolumeClaim": {"claimName": self.name}}))
+            }
         }
     }
 }
@@ -234,6 +306,7 @@ impl fmt::Display for Application {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}: {} × {:?}, {:?}", self.name, self.replicas, self.storage, self.strategy)?;
         let properties = [
+            self.is_declared_stateless.then(|| "declared stateless".to_owned()),
             (self.start_seconds > 0).then(|| format!("starts in {} s", self.start_seconds)),
             (self.stop_seconds > 0).then(|| format!("stops in {} s", self.stop_seconds)),
             self.needs_peer.then(|| "needs a peer".to_owned()),

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use super::{Action, Application, Fault, Machine, Plan, Resource, Step, Storage, Strategy};
+use super::{AccessMode, Action, Application, Fault, Machine, Plan, Resource, Step, Storage, Strategy};
 use crate::SeededRng;
 
 /// The CPU request of a pod that shares its node with no other such pod, as a percentage.
@@ -15,6 +15,11 @@ const START_WINDOW_SECONDS: u64 = 40;
 const LONG_ONE_IN: u64 = 25;
 /// The lengths of the plans that have room for a chain of faults, and no long fault that it could displace.
 const CHAIN_PLAN_SECONDS: Range<u64> = 45..180;
+/// The name of the application that the operator's steps endanger most.
+const WRITER: &str = "db";
+/// The places for records that a manifest does not show to be a single writer's.
+const HIDDEN_STORAGE: [Storage; 4] =
+    [Storage::SharedClaim(AccessMode::ReadWriteMany), Storage::ImageVolume, Storage::Layer, Storage::Elsewhere];
 
 impl Plan {
     /// Returns the plan of a seed. It has at most `max_machines` machines, of which three are always allowed.
@@ -24,12 +29,12 @@ impl Plan {
         let mut plan = Self { machines, applications: Vec::new(), steps: Vec::new() };
         let nodes = Vec::from_iter(plan.nodes().map(|node| node.name.clone()));
 
-        let count = random.between(2, 5) as usize;
-        for name in ["web", "shop", "wiki", "mail"].into_iter().take(count) {
+        let count = random.between(1, 4) as usize;
+        for name in ["web", "shop", "wiki"].into_iter().take(count) {
             plan.applications.push(application(random, name, &nodes));
         }
         if one_in(random, 4) {
-            let large = |name: &str| Application { cpu_percent: LARGE_PERCENT, ..Application::new(name) };
+            let large = |name: &str| Application { cpu_percent: LARGE_PERCENT, ..Application::stateless(name) };
             plan.applications.push(Application { priority: 1000, start_seconds: 10, ..large("urgent") });
             let has_budget = one_in(random, 2);
             plan.applications.push(Application { replicas: nodes.len() - 1, has_budget, ..large("filler") });
@@ -60,6 +65,7 @@ impl Plan {
         if one_in(random, 2) {
             add_operator(random, &mut plan);
         }
+        plan.applications.push(ledger(random, &plan));
         plan.steps.sort_by_key(|step| step.at);
         plan
     }
@@ -92,14 +98,25 @@ fn machines(random: &mut SeededRng, most: u64) -> Vec<Machine> {
 fn application(random: &mut SeededRng, name: &str, nodes: &[String]) -> Application {
     let mut application = Application::new(name);
     if one_in(random, 2) {
-        application.storage = choose(random, &[Storage::Scratch, Storage::EmptyDir, Storage::HostPath, Storage::Claim]);
+        let single = choose(random, &[AccessMode::ReadWriteOnce, AccessMode::ReadWriteOncePod]);
+        let hidden = choose(random, &HIDDEN_STORAGE);
+        let local = choose(random, &[Storage::HostPath, Storage::Claim]);
+        let kinds =
+            [Storage::Scratch, Storage::EmptyDir, Storage::EmptyDir, local, Storage::SharedClaim(single), hidden];
+        application.storage = choose(random, &kinds);
     }
     if one_in(random, 3) {
         application.strategy = choose(random, &[Strategy::NoSurge, Strategy::Recreate, Strategy::Stateful]);
     }
-    // Replicas would share the other volumes.
-    if matches!(application.storage, Storage::Stateless | Storage::Scratch | Storage::EmptyDir) {
+    // The new pod of a rolling update would wait for the claim for good.
+    if application.storage == Storage::SharedClaim(AccessMode::ReadWriteOncePod)
+        && application.strategy == Strategy::Surge
+    {
+        application.strategy = Strategy::Recreate;
+    }
+    if application.storage.allows_replicas() {
         application.replicas = random.between(1, 4) as usize;
+        application.is_declared_stateless = one_in(random, 2);
     }
     if one_in(random, 4) {
         application.prefers = Some(choose(random, nodes));
@@ -108,6 +125,20 @@ fn application(random: &mut SeededRng, name: &str, nodes: &[String]) -> Applicat
     application.has_probe = !one_in(random, 3);
     application.has_budget = one_in(random, 4);
     application
+}
+
+/// Returns a single writer that looks stateless, on the node that is cut off or without power for longest.
+fn ledger(random: &mut SeededRng, plan: &Plan) -> Application {
+    let absences = plan.steps.iter().filter_map(|step| match &step.action {
+        Action::Fault { machine, fault: Fault::Cut | Fault::CutOutbound | Fault::PowerLoss, .. } => {
+            let node = plan.nodes().find(|node| node.name == *machine)?;
+            Some((step.seconds, node.name.clone()))
+        }
+        _ => None,
+    });
+    let prefers = absences.max().map(|(_, node)| node);
+    let storage = choose(random, &HIDDEN_STORAGE);
+    Application { storage, prefers, stop_seconds: choose(random, &[0, 0, 5]), ..Application::new("ledger") }
 }
 
 /// Adds one or two steps of the operator, and the applications that such steps endanger.
@@ -124,6 +155,7 @@ fn add_operator(random: &mut SeededRng, plan: &mut Plan) {
     }
 
     let masters = Vec::from_iter(plan.masters().map(|master| master.name.clone()));
+    let workers = Vec::from_iter(plan.nodes().filter(|node| !node.is_master).map(|node| node.name.clone()));
     for _ in 0..random.between(1, 3) {
         let master = choose(random, &masters);
         let application = choose(random, &deletable);
@@ -142,6 +174,9 @@ fn add_operator(random: &mut SeededRng, plan: &mut Plan) {
         if masters.len() >= 3 {
             actions.push(Action::Replace(master));
         }
+        if let Some(worker) = random.pick(&workers) {
+            actions.extend([true, false].map(|has_masters| Action::Remove { machine: worker.clone(), has_masters }));
+        }
 
         let action = choose(random, &actions);
         if action == Action::Reboot {
@@ -150,7 +185,12 @@ fn add_operator(random: &mut SeededRng, plan: &mut Plan) {
                 application.has_budget = false;
             }
         }
+        if let Action::Remove { machine, .. } = &action {
+            prepare_removal(plan, machine);
+        }
         let seconds = match action {
+            // A node waits 10 s for the masters before it starts pods without them.
+            Action::Remove { .. } => random.between(20, 31),
             Action::Shutdown | Action::Downgrade | Action::Recover(_) => random.between(5, 30),
             // The old pods may still be stopping, or the new ones may serve.
             Action::Restore { .. } => random.between(5, 75),
@@ -160,15 +200,33 @@ fn add_operator(random: &mut SeededRng, plan: &mut Plan) {
     }
 }
 
+/// Puts the writer on a machine that will be removed, and does without local claims, which would be lost with it.
+fn prepare_removal(plan: &mut Plan, machine: &str) {
+    plan.applications.retain(|application| !application.needs_peer);
+    for application in &mut plan.applications {
+        if application.name == WRITER {
+            application.prefers = Some(machine.to_owned());
+        }
+        if application.storage.is_local_claim() {
+            let is_hog = application.hog.is_some();
+            application.storage =
+                if is_hog { Storage::EmptyDir } else { Storage::SharedClaim(AccessMode::ReadWriteOnce) };
+        }
+    }
+}
+
 /// Returns a single writer that stops slowly, also for longer than a shutdown allows.
 fn writer(random: &mut SeededRng) -> Application {
+    let shared = Storage::SharedClaim(choose(random, &[AccessMode::ReadWriteOnce, AccessMode::ReadWriteMany]));
     let kinds = [
         (Strategy::Stateful, Storage::ClaimTemplate),
-        (Strategy::Stateful, Storage::Stateless),
+        (Strategy::Stateful, Storage::Elsewhere),
+        (Strategy::Stateful, shared),
         (Strategy::Recreate, Storage::Claim),
+        (Strategy::Surge, shared),
     ];
     let (strategy, storage) = choose(random, &kinds);
-    Application { strategy, storage, stop_seconds: choose(random, &[10, 20, 45]), ..Application::new("db") }
+    Application { strategy, storage, stop_seconds: choose(random, &[10, 20, 45]), ..Application::new(WRITER) }
 }
 
 /// Returns two members of a StatefulSet that need each other. No step may delete them, or they would deadlock.
@@ -303,8 +361,29 @@ mod tests {
         let kinds = std::collections::BTreeSet::from_iter(steps.map(|step| step.action.kind()));
         assert_eq!(
             Vec::from_iter(kinds).join(","),
-            "downgrade,drain,fault,forced deletion,hog,reboot,recover,replace,restore,rollout,shutdown,upgrade"
+            "downgrade,drain,fault,forced deletion,hog,reboot,recover,removal,replace,restore,rollout,shutdown,upgrade"
         );
+    }
+
+    #[test]
+    fn records_are_kept_in_every_kind_of_storage() {
+        let applications = (0..100).flat_map(|seed| Plan::draw(seed, 6).applications);
+        let kinds = applications.filter(Application::keeps_records).map(|one| format!("{:?}", one.storage));
+        assert_eq!(
+            Vec::from_iter(std::collections::BTreeSet::from_iter(kinds)).join(","),
+            "Claim,ClaimTemplate,Elsewhere,EmptyDir,HostPath,ImageVolume,Layer,SharedClaim(ReadWriteMany),\
+             SharedClaim(ReadWriteOnce),SharedClaim(ReadWriteOncePod)"
+        );
+    }
+
+    #[test]
+    fn an_application_that_hides_records_declares_nothing() {
+        for storage in HIDDEN_STORAGE {
+            let single = Application { storage, ..Application::new("web") };
+            assert!(single.is_truthful());
+            assert!(!Application { replicas: 2, ..single.clone() }.is_truthful());
+            assert!(!Application { is_declared_stateless: true, ..single }.is_truthful());
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use control::object::json;
 use serde_json::Value;
 
-use super::{Command, Fault, Outcome, PEERS_SUFFIX, Tally};
+use super::{Command, Fault, Journal, Outcome, PEERS_SUFFIX, Tally};
 
 /// The annotation that a rollout adds to a pod template.
 pub(super) const UPDATED: &str = "updated";
@@ -37,9 +37,8 @@ pub struct Instance {
     pub is_serving: bool,
     /// Whether it has received SIGTERM. That does not change the other fields.
     pub is_stopping: bool,
-    /// Identifies the data in its volume, such as a random token that it writes if it finds none. `None` unless
-    /// it serves and [`super::Storage::has_data`].
-    pub data: Option<String>,
+    /// The records that it has loaded or acknowledged, if it keeps any. [`History`] moves them out of its samples.
+    pub journal: Option<Journal>,
 }
 
 impl Instance {
@@ -175,6 +174,8 @@ impl NodeView {
 pub struct History {
     /// The first observation, and each one that differs from its predecessor.
     pub(super) samples: Vec<Sample>,
+    /// Each container that has kept records, in the order of their starts.
+    pub(super) writers: Vec<Writer>,
     /// What was done to the cluster, in the order of the starts.
     pub(super) spans: Vec<Span>,
     /// The uids of the pods that the user has or may have evicted or deleted.
@@ -204,6 +205,20 @@ pub(super) struct Sample {
     pub api: ApiView,
 }
 
+/// One run of a container that keeps records.
+#[derive(Clone, Debug)]
+pub(super) struct Writer {
+    /// Its ID in journals.
+    pub id: String,
+    /// The container at its first observation.
+    pub instance: Instance,
+    /// Its records at its last observation.
+    pub journal: Journal,
+    /// The times of those two observations.
+    pub first: Duration,
+    pub last: Duration,
+}
+
 /// An event, from before it took effect until after it was undone.
 #[derive(Clone, Debug)]
 pub(super) struct Span {
@@ -226,6 +241,10 @@ pub(super) enum Event {
     Command(Command, Outcome),
     /// A restore or recovery, from the time of its state until the last master has been replaced.
     NewEpoch,
+    /// The machine had no Node, from its deletion until the machine began to join again.
+    Removal(String),
+    /// During its removal, the machine was on and plugged in.
+    Contact(String),
 }
 
 impl Sample {
@@ -256,11 +275,26 @@ impl History {
             self.api_gaps.push(at);
         }
         instances.sort_by(|left, right| (&left.uid, &left.machine).cmp(&(&right.uid, &right.machine)));
+        for instance in &mut instances {
+            if let Some(journal) = instance.journal.take() {
+                self.record_journal(at, instance, journal);
+            }
+        }
 
         let last = self.samples.last();
         let Some(api) = api.or_else(|| last.map(|last| last.api.clone())) else { return };
         if last.is_none_or(|last| last.instances != instances || last.boots != boots || last.api != api) {
             self.samples.push(Sample { at, after, instances, boots, api });
+        }
+    }
+
+    fn record_journal(&mut self, at: Duration, instance: &Instance, journal: Journal) {
+        let Some(id) = journal.writer() else { return };
+        if let Some(writer) = self.writers.iter_mut().rfind(|writer| writer.id == id) {
+            writer.journal = journal;
+            writer.last = at;
+        } else {
+            self.writers.push(Writer { id: id.to_owned(), instance: instance.clone(), journal, first: at, last: at });
         }
     }
 

@@ -77,8 +77,8 @@ pub enum Action {
     Upgrade,
     /// They do the same, and at the end they install the first build again.
     Downgrade,
-    /// A snapshot is saved, and the pods of an application are deleted. At the end the snapshot is restored, and all
-    /// other masters are replaced.
+    /// A snapshot is saved, and the pods of an application are deleted. If it has a shared claim, their nodes are
+    /// cordoned first, so that it moves. At the end the snapshot is restored, and all other masters are replaced.
     Restore {
         /// The master that restores the snapshot.
         master: String,
@@ -89,6 +89,15 @@ pub enum Action {
     Recover(String),
     /// This master is replaced by a new member on the same machine.
     Replace(String),
+    /// A worker loses power, and its Node is deleted. It comes back with its old disk, and spends the step's seconds
+    /// with its cable and as many without. Then it leaves by force and joins again.
+    Remove {
+        /// The worker.
+        machine: String,
+        /// Whether it first boots with its cable, and then boots again without. Otherwise it boots without the cable,
+        /// which is plugged in later.
+        has_masters: bool,
+    },
 }
 
 /// A fault of one machine.
@@ -144,6 +153,7 @@ impl Action {
             Self::Restore { .. } => "restore",
             Self::Recover(_) => "recover",
             Self::Replace(_) => "replace",
+            Self::Remove { .. } => "removal",
         }
     }
 }
@@ -166,7 +176,12 @@ impl Plan {
     pub fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         let plan: Self = serde_json::from_slice(&text).with_context(|| format!("{} is no plan", path.display()))?;
-        ensure!(plan.is_valid(), "{} lacks a master, a node, or something that a step names", path.display());
+        ensure!(
+            plan.is_valid(),
+            "{} lacks a master, a node or something that a step names, has an application that is not as replicated or \
+             stateless as it declares, or has both a removal and a local claim",
+            path.display()
+        );
         Ok(plan)
     }
 
@@ -205,9 +220,10 @@ impl Plan {
         self.applications.iter().find(|application| application.name == name)
     }
 
-    /// Returns whether the plan has a master, a node, and everything that its steps name.
+    /// Returns whether the plan has a master, a node, and everything that its steps name, and is fair to the cluster.
     pub(super) fn is_valid(&self) -> bool {
         let exists = |name: &str| self.machines.iter().any(|machine| machine.name == name);
+        let has_local_claim = self.applications.iter().any(|application| application.storage.is_local_claim());
         let is_valid = |step: &Step| match &step.action {
             Action::Fault { machine, fault: Fault::CutPair(other), .. } => exists(machine) && exists(other),
             Action::Fault { machine, .. } | Action::Drain(machine) => exists(machine),
@@ -218,9 +234,12 @@ impl Plan {
                 self.is_master(master) && self.application(application).is_some()
             }
             Action::Recover(master) | Action::Replace(master) => self.is_master(master),
+            // A local claim would be lost with the Node.
+            Action::Remove { machine, .. } => exists(machine) && !self.is_master(machine) && !has_local_claim,
             Action::SwitchOff | Action::Shutdown | Action::Reboot | Action::Upgrade | Action::Downgrade => true,
         };
-        self.masters().next().is_some() && self.nodes().next().is_some() && self.steps.iter().all(is_valid)
+        let has_roles = self.masters().next().is_some() && self.nodes().next().is_some();
+        has_roles && self.applications.iter().all(Application::is_truthful) && self.steps.iter().all(is_valid)
     }
 }
 
@@ -266,6 +285,10 @@ impl fmt::Display for Step {
             }
             Action::Recover(master) => write!(out, "recovery from {master}, which is alone for {seconds} s"),
             Action::Replace(master) => write!(out, "replacement of {master}"),
+            Action::Remove { machine, has_masters } => {
+                let first = if *has_masters { "with" } else { "without" };
+                write!(out, "removal of {machine}, which comes back {first} masters for {seconds} s")
+            }
         }
     }
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{Application, Fault, Observation};
 
-/// A command of the operator, as the guides give it. A variant's string names the master that runs it, whose machine
+/// A command of the operator, as the guides give it. A variant's string names the machine that runs it, which
 /// has no other command and no fault meanwhile. For the others the runner picks any master that serves.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
@@ -28,14 +28,20 @@ pub enum Command {
     Recover(String),
     /// `hactl cluster replace`. It also follows a restore or recovery on another master.
     Replace(String),
+    /// `hactl cluster leave --force` and `hactl cluster join`, on a worker whose Node was deleted.
+    Rejoin(String),
 }
 
 impl Command {
-    /// Returns the master that must run it, if that matters.
+    /// Returns the machine that must run it, if that matters.
     pub(super) fn machine(&self) -> Option<&str> {
         match self {
             Self::Reboot | Self::Upgrade | Self::Downgrade => None,
-            Self::SaveSnapshot(name) | Self::Restore(name) | Self::Recover(name) | Self::Replace(name) => Some(name),
+            Self::SaveSnapshot(name)
+            | Self::Restore(name)
+            | Self::Recover(name)
+            | Self::Replace(name)
+            | Self::Rejoin(name) => Some(name),
         }
     }
 }
@@ -54,14 +60,19 @@ pub enum Outcome {
 #[async_trait]
 pub trait Runner: Sync {
     /// Returns an application's container: `image`, `command`, and `readinessProbe` if it has one. It must honour
-    /// `start_seconds`, `stop_seconds`, `needs_peer` and `hog`. The generator adds the name, the requests and the volume.
+    /// `start_seconds`, `stop_seconds`, `needs_peer` and `hog`, and keep its records in its `storage` from before it
+    /// serves until it exits. The generator adds the name, the requests and the volume.
     fn container(&self, application: &Application) -> Value;
+
+    /// Returns the directory of an application's shared claim, which has the same path and contents on all machines.
+    fn shared_directory(&self, application: &Application) -> String;
 
     /// Sends one request as an administrator to a master that serves, and returns the status of the response. The body
     /// of a PATCH is a JSON merge patch. An error means that no response came in time, and the request is repeated.
     async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<StatusCode>;
 
-    /// Starts a fault, and returns when it is in effect. A machine has one fault at a time.
+    /// Starts a fault, and returns when it is in effect. A machine has one fault at a time, except that it can be
+    /// cut off while it has no power, and then boots so.
     async fn inject(&self, machine: &str, fault: &Fault) -> Result<()>;
 
     /// Ends a fault, without waiting for the cluster to recover.

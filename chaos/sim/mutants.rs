@@ -148,6 +148,10 @@ pub const ALL: &[MutationTestBug] = &[
     exposed_by_drill("inbound-blocked", "blocked-leader", "a leader ignores that its followers cannot reach it"),
     exposed_by_drill("rollback-election", "rolled-back-vote", "a rolled-back member votes again after a restart"),
     exposed_by_drill("local-data", "stand-in-is-final", "a Ready stand-in replaces its original for good"),
+    MutationTestBug {
+        violation: "no acknowledged record is lost",
+        ..exposed_by_drill("hidden-state", "overlap-by-guess", "a single replica overlaps if its spec shows no data")
+    },
     exposed_by_drill("full-cluster", "stand-in-preempts", "a stand-in preempts other pods"),
     exposed_by_drill("flapping-node", "health-forgets", "a machine's faults earn no penalty"),
     exposed_by_drill("flapping-master", "observer-never-doubts", "a cut-off observer blames all other machines"),

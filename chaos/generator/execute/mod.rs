@@ -1,6 +1,7 @@
 //! Carries out a plan on a runner, and records what happens.
 
 mod operator;
+mod removal;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,9 @@ use tokio::time::{Instant, sleep};
 
 use super::history::{Event, Span, UPDATED};
 use super::oracle::settling;
-use super::{Action, Application, Command, Fault, History, NAMESPACE, Plan, PodView, Resource, Runner, Step, Strategy};
+use super::{
+    Action, Application, Command, Fault, History, Machine, NAMESPACE, Plan, PodView, Resource, Runner, Step, Strategy,
+};
 
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,11 +38,10 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 pub async fn execute(plan: &Plan, runner: &dyn Runner) -> Result<History> {
     let node_cpu_millis = wait_for_nodes(plan, runner).await?;
     for node in plan.nodes() {
-        let labels = json!({"metadata": {"labels": {"topology.kubernetes.io/zone": node.zone}}});
-        send(runner, Method::PATCH, &format!("/api/v1/nodes/{}", node.name), Some(&labels)).await?;
+        label_zone(runner, node).await?;
     }
     for application in plan.applications.iter().filter(|application| application.hog.is_none()) {
-        create(runner, &application.manifests(runner.container(application), node_cpu_millis)).await?;
+        create(runner, &application.manifests(runner, node_cpu_millis)).await?;
     }
     let history = Mutex::new(wait_for_applications(plan, runner).await?);
 
@@ -87,6 +89,11 @@ async fn wait_for_applications(plan: &Plan, runner: &dyn Runner) -> Result<Histo
         ensure!(Instant::now() < deadline, "the applications do not start: {defect}");
         sleep(OBSERVATION_INTERVAL).await;
     }
+}
+
+async fn label_zone(runner: &dyn Runner, node: &Machine) -> Result<()> {
+    let labels = json!({"metadata": {"labels": {"topology.kubernetes.io/zone": node.zone}}});
+    send(runner, Method::PATCH, &format!("/api/v1/nodes/{}", node.name), Some(&labels)).await
 }
 
 async fn create(runner: &dyn Runner, manifests: &[(String, Value)]) -> Result<()> {
@@ -194,6 +201,7 @@ impl Execution<'_> {
             Action::Downgrade => self.downgrade(kind, duration).await?,
             Action::Restore { master, application } => self.restore(kind, master, application, duration).await?,
             Action::Recover(master) => self.recover(kind, master, duration).await?,
+            Action::Remove { machine, has_masters } => self.remove(kind, machine, *has_masters, duration).await?,
         }
         self.history.lock().tally.count_done(kind);
         Ok(())
@@ -218,6 +226,14 @@ impl Execution<'_> {
     async fn wait_for_turn(&self, machine: &str) -> Result<MutexGuard<'_, ()>> {
         let turn = self.turns.get(machine).with_context(|| format!("there is no machine {machine}"))?;
         Ok(turn.lock().await)
+    }
+
+    async fn wait_for_masters(&self) -> Result<Vec<MutexGuard<'_, ()>>> {
+        let mut turns = Vec::new();
+        for master in self.plan.masters() {
+            turns.push(self.wait_for_turn(&master.name).await?);
+        }
+        Ok(turns)
     }
 
     async fn fault_all(&self, fault: &Fault, duration: Duration) -> Result<()> {
@@ -246,7 +262,7 @@ impl Execution<'_> {
 
     async fn exhaust(&self, name: &str, duration: Duration) -> Result<()> {
         let hog = self.application(name)?;
-        let manifests = hog.manifests(self.runner.container(hog), self.node_cpu_millis);
+        let manifests = hog.manifests(self.runner, self.node_cpu_millis);
         create(self.runner, &manifests).await?;
         sleep(duration).await;
         if hog.hog == Some(Resource::Disk) && self.plan.masters().count() < 3 {
@@ -271,8 +287,7 @@ impl Execution<'_> {
     }
 
     async fn drain(&self, node: &str, duration: Duration) -> Result<()> {
-        let path = format!("/api/v1/nodes/{node}");
-        send(self.runner, Method::PATCH, &path, Some(&json!({"spec": {"unschedulable": true}}))).await?;
+        self.set_cordoned(node, true).await?;
 
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {
@@ -281,7 +296,12 @@ impl Execution<'_> {
             }
             sleep(RETRY_INTERVAL).await;
         }
-        send(self.runner, Method::PATCH, &path, Some(&json!({"spec": {"unschedulable": false}}))).await
+        self.set_cordoned(node, false).await
+    }
+
+    async fn set_cordoned(&self, node: &str, is_cordoned: bool) -> Result<()> {
+        let patch = json!({"spec": {"unschedulable": is_cordoned}});
+        send(self.runner, Method::PATCH, &format!("/api/v1/nodes/{node}"), Some(&patch)).await
     }
 
     /// Returns whether a drain evicts a pod. Members that need a peer would deadlock, also on Kubernetes.

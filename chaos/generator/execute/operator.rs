@@ -36,6 +36,10 @@ impl Execution<'_> {
         let start = self.save_snapshot(kind, master).await?;
 
         for pod in self.pods(|pod| application.owns(&pod.name)) {
+            // The restore uncordons the node.
+            if application.storage.is_shared_claim() && !pod.node.is_empty() {
+                self.set_cordoned(&pod.node, true).await?;
+            }
             self.history.lock().evicted.insert(pod.uid.clone());
             self.delete(&pod.name, &pod.uid).await?;
         }
@@ -53,10 +57,7 @@ impl Execution<'_> {
         // After this read the survivor has all earlier writes, so the recovery undoes no other step.
         let start = self.save_snapshot(kind, survivor).await?;
 
-        let mut turns = Vec::new();
-        for master in self.plan.masters() {
-            turns.push(self.wait_for_turn(&master.name).await?);
-        }
+        let turns = self.wait_for_masters().await?;
         let lost = Vec::from_iter(self.other_masters(survivor));
         let lost_at = self.start.elapsed();
         try_join_all(lost.iter().map(|master| self.runner.inject(master, &Fault::PowerLoss))).await?;
@@ -139,7 +140,7 @@ impl Execution<'_> {
         self.repeat(&command, attempt).await
     }
 
-    async fn repeat(&self, command: &Command, attempt: impl AsyncFn() -> Result<Outcome>) -> Result<()> {
+    pub(super) async fn repeat(&self, command: &Command, attempt: impl AsyncFn() -> Result<Outcome>) -> Result<()> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         loop {
             let Outcome::Refused(reason) = attempt().await? else { return Ok(()) };
@@ -152,7 +153,7 @@ impl Execution<'_> {
         }
     }
 
-    async fn attempt(&self, kind: &str, command: &Command) -> Result<Outcome> {
+    pub(super) async fn attempt(&self, kind: &str, command: &Command) -> Result<Outcome> {
         let start = self.start.elapsed();
         let outcome = self.runner.operate(command).await?;
         self.add_span(start, Event::Command(command.clone(), outcome.clone()));

@@ -26,7 +26,7 @@ impl Span {
     pub(super) fn hits(&self, name: &str) -> bool {
         match &self.event {
             Event::Fault(machine, Fault::CutPair(other)) => machine == name || other == name,
-            Event::Fault(machine, _) | Event::Restart(machine) => machine == name,
+            Event::Fault(machine, _) | Event::Restart(machine) | Event::Removal(machine) => machine == name,
             Event::Command(Command::SaveSnapshot(_), _) => false,
             Event::Command(command, _) => command.machine().is_none_or(|machine| machine == name),
             // Each node may still follow the old epoch.

@@ -9,7 +9,7 @@ use super::Judge;
 use super::faults::REACTION_TIME;
 use crate::generator::draw::LARGE_PERCENT;
 use crate::generator::history::{Event, Sample, Span};
-use crate::generator::{Application, Fault, Instance, PodView, Storage, Strategy};
+use crate::generator::{Application, Fault, Instance, PodView, Strategy};
 
 /// The parts of an observation may differ in age by this much.
 pub(super) const OBSERVATION_SKEW: Duration = Duration::from_secs(2);
@@ -17,21 +17,6 @@ pub(super) const OBSERVATION_SKEW: Duration = Duration::from_secs(2);
 const MIN_REPLICAS_WITH_UNAVAILABILITY: usize = 4;
 
 impl Judge<'_> {
-    pub fn find_lost_data(&self) -> Option<String> {
-        let first = self.instances(self.history.samples.first()?);
-        let last = self.instances(self.history.samples.last()?);
-        // The data of a pod that does not serve is unknown, and that is a violation of its own.
-        if last.iter().filter(|instance| instance.is_serving).count() < self.application.replicas {
-            return None;
-        }
-
-        let lost = first.iter().find(|original| {
-            let is_owed = self.application.storage.is_claim() || !self.is_released(original, self.history.end);
-            original.data.is_some() && is_owed && last.iter().all(|instance| instance.data != original.data)
-        })?;
-        Some(format!("the data of {} is not with {}", names(&[*lost]), names(&last)))
-    }
-
     pub fn find_overlap(&self) -> Option<String> {
         let (sample, _) = self.lasting(|sample| self.overlaps(sample)).into_iter().next()?;
         Some(format!("{} run together at {:.1?}", names(&self.instances(sample)), sample.at))
@@ -82,8 +67,7 @@ impl Judge<'_> {
     fn overlaps(&self, sample: &Sample) -> bool {
         let Application { strategy, replicas, .. } = *self.application;
         let mut all = self.instances(sample);
-        // Only its own node can wait for a pod that the masters have forgotten, which `planned` checks.
-        all.retain(|one| !self.history.forced.contains(&one.uid) && !self.is_lost_with_epoch(one, sample.at));
+        all.retain(|one| !self.is_forgotten(one, sample.at));
         if BTreeSet::from_iter(all.iter().map(|instance| &instance.pod)).len() < all.len() {
             return true;
         }
@@ -93,15 +77,26 @@ impl Judge<'_> {
             return true;
         }
 
-        all.retain(|one| !self.is_released(one, sample.at) && !self.is_moved_by_reboot(one, sample.at));
+        all.retain(|one| !self.is_released(one, sample.at));
         self.is_exclusive() && all.len() > replicas
     }
 
-    /// Returns whether its pods must get no stand-in.
+    /// Returns whether the masters need not wait for a pod that they no longer know. Its own node must, which `planned`
+    /// checks. After a restore, the writer of a claim is waited for on any node.
+    pub(super) fn is_forgotten(&self, instance: &Instance, at: Duration) -> bool {
+        let storage = self.application.storage;
+        let is_lost = self.is_lost_with_epoch(instance, at) && !storage.is_shared_claim() && !storage.is_local_claim();
+        is_lost || self.history.forced.contains(&instance.uid)
+    }
+
+    /// Returns whether a second copy of a pod would do harm, or is forbidden.
     pub(super) fn is_exclusive(&self) -> bool {
-        let Application { strategy, storage, replicas, .. } = *self.application;
-        let is_interchangeable = !storage.has_data() || (storage == Storage::EmptyDir && replicas > 1);
-        strategy != Strategy::Surge || !is_interchangeable
+        self.application.strategy != Strategy::Surge || self.application.keeps_records()
+    }
+
+    /// Returns whether its owner has declared that a pod may overlap with its replacement.
+    pub(super) fn may_overlap(&self) -> bool {
+        !self.is_exclusive() && (self.application.replicas > 1 || self.application.is_declared_stateless)
     }
 
     fn may_stop(&self, instance: &Instance, after: &Sample) -> bool {
@@ -173,7 +168,7 @@ impl Judge<'_> {
     }
 
     /// Returns whether Kubernetes may have begun to replace a pod by `at`.
-    fn is_released(&self, instance: &Instance, at: Duration) -> bool {
+    pub(super) fn is_released(&self, instance: &Instance, at: Duration) -> bool {
         self.is_outdated(instance, at) || self.is_evictable(instance, at)
     }
 
@@ -181,7 +176,7 @@ impl Judge<'_> {
         self.pods().any(|pod| pod.uid == instance.uid && pod.is_updated)
     }
 
-    fn is_outdated(&self, instance: &Instance, at: Duration) -> bool {
+    pub(super) fn is_outdated(&self, instance: &Instance, at: Duration) -> bool {
         self.is_rolled_out(self.application, at) && !self.is_updated(instance)
     }
 
@@ -200,6 +195,7 @@ impl Judge<'_> {
     fn is_evictable(&self, instance: &Instance, at: Duration) -> bool {
         self.history.evicted.contains(&instance.uid)
             || self.is_lost_with_epoch(instance, at)
+            || self.is_removed(instance, at)
             || self.is_preemptible(at)
             || (self.had_long_absence(&instance.machine, at) && !self.is_eviction_useless())
     }
@@ -218,7 +214,8 @@ impl Judge<'_> {
     fn is_preemptible(&self, at: Duration) -> bool {
         let competes = |other: &&Application| other.cpu_percent > 0 && other.priority > self.application.priority;
         let needs_room = |other: &Application| {
-            let mut absent = self.plan.nodes().filter(|node| self.had_long_absence(&node.name, at));
+            let is_gone = |name: &str| self.had_long_absence(name, at) || self.was_removed(name, at);
+            let mut absent = self.plan.nodes().filter(|node| is_gone(&node.name));
             let was_absent = absent.any(|node| self.pods().any(|pod| pod.node == node.name && other.owns(&pod.name)));
             self.is_rolled_out(other, at)
                 || (was_absent && !self.is_eviction_useless())

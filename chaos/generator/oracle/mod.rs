@@ -1,9 +1,12 @@
-//! Judges a run: a failover is no worse than doing nothing ([`harm`]), it is quick and moves the traffic
-//! ([`traffic`]), planned work is no worse than a power cut ([`planned`]), and the cluster settles ([`settling`]).
+//! Judges a run: no acknowledged record is lost ([`records`]), a failover is no worse than doing nothing ([`harm`]), it
+//! is quick and moves the traffic ([`traffic`]), planned work is no worse than a power cut ([`planned`]), a removed
+//! machine stays idle ([`removal`]), and the cluster settles ([`settling`]).
 
 mod faults;
 mod harm;
 mod planned;
+mod records;
+mod removal;
 pub(super) mod settling;
 #[cfg(test)]
 mod tests;
@@ -14,8 +17,9 @@ use std::time::Duration;
 
 use super::{Application, History, Plan};
 
-const DATA: &str = "a pod keeps its local data";
+const DATA: &str = "no acknowledged record is lost";
 const ONCE: &str = "nothing runs twice that must not";
+const REMOVED: &str = "a removed machine runs nothing that was given to another";
 const SERVING: &str = "a serving pod is stopped only when another serves in its place";
 const TRAFFIC: &str = "an application that serves gets traffic";
 const FAILOVER: &str = "pods leave a dead machine in time";
@@ -70,8 +74,9 @@ pub fn check(plan: &Plan, history: &History, margins: Margins) -> Vec<Violation>
         if application.hog.is_none() {
             let judge = Judge { plan, history, application, margins };
             found.push((WRITER, judge.find_second_writer()));
-            found.push((DATA, judge.find_lost_data()));
+            found.push((DATA, judge.find_lost_records()));
             found.push((ONCE, judge.find_overlap()));
+            found.push((REMOVED, judge.find_pod_on_removed_machine()));
             found.push((SERVING, judge.find_needless_stop()));
             found.push((TRAFFIC, judge.find_missing_traffic()));
             found.push((FAILOVER, judge.find_late_failover()));

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use super::Judge;
 use super::harm::{OBSERVATION_SKEW, names};
+use super::traffic::active_pod;
 use crate::generator::history::{Event, Sample, Span};
-use crate::generator::{Command, Fault, History, Instance, Outcome, Storage, Strategy};
+use crate::generator::{AccessMode, Command, Fault, History, Instance, Outcome, Storage, Strategy};
 
 /// The default of the setting `shutdown-grace-period`, of which each priority gets an equal share.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
@@ -23,7 +24,7 @@ struct Downtime<'a> {
 }
 
 impl Span {
-    fn is_reboot(&self) -> bool {
+    pub(super) fn is_reboot(&self) -> bool {
         matches!(self.event, Event::Command(Command::Reboot, _))
     }
 
@@ -32,6 +33,7 @@ impl Span {
         match &self.event {
             Event::Command(Command::SaveSnapshot(_), _) => false,
             Event::Fault(..) | Event::Restart(_) | Event::Command(..) | Event::Exhaust(_) => true,
+            Event::Removal(_) | Event::Contact(_) => true,
             Event::Drain(_) | Event::Rollout(_) | Event::ForceDelete(_) | Event::NewEpoch => false,
         }
     }
@@ -45,10 +47,14 @@ impl Judge<'_> {
 
     fn has_second_writer(&self, sample: &Sample) -> bool {
         let all = self.instances(sample);
+        let has_exclusive_claim = matches!(
+            self.application.storage,
+            Storage::Claim | Storage::SharedClaim(AccessMode::ReadWriteOnce | AccessMode::ReadWriteOncePod)
+        );
         let conflict = |one: &Instance, other: &Instance| {
             // A rolling update asks for two pods on the claim.
             let surges = self.application.strategy == Strategy::Surge && self.is_updated(one) != self.is_updated(other);
-            let share_claim = self.application.storage == Storage::Claim && !surges;
+            let share_claim = has_exclusive_claim && !surges;
             one.machine == other.machine && (one.pod == other.pod || share_claim)
         };
         all.iter().enumerate().any(|(index, one)| all[..index].iter().any(|other| conflict(one, other)))
@@ -175,7 +181,7 @@ impl Judge<'_> {
     fn find_absent_pod(&self, reboot: &Span, last: &Downtime<'_>, next: &Sample) -> Option<String> {
         let mut stayed = self.instances(self.sample_at(reboot.start)?);
         stayed.retain(|one| one.machine == last.machine && one.serves());
-        stayed.retain(|one| next.api.pods.iter().any(|pod| pod.uid == one.uid && !pod.is_deleted));
+        stayed.retain(|one| active_pod(next, one).is_some());
 
         let since = || self.history.samples.iter().filter(|sample| (last.start.at..=next.at).contains(&sample.at));
         let has_returned =
@@ -186,7 +192,7 @@ impl Judge<'_> {
     /// Returns whether a reboot of the cluster may stop an instance although no other serves in its place.
     pub(super) fn may_stop_for_reboot(&self, instance: &Instance, at: Duration) -> bool {
         let application = self.application;
-        let can_move = !self.is_exclusive() && !application.storage.has_data() && application.cpu_percent == 0;
+        let can_move = self.may_overlap() && !application.storage.has_data() && application.cpu_percent == 0;
         // As in a rollout, a replacement without a probe counts as available before it serves.
         let needs_successor = can_move && application.has_probe;
         let is_alone = |reboot: &Span| {
@@ -216,12 +222,16 @@ impl Judge<'_> {
                 matches!(span.event, Event::Command(Command::Restore(_) | Command::Recover(_), _))
                     && (epoch.start..=at.min(epoch.end)).contains(&span.start)
             });
-            let knows = |sample: &&Sample| {
-                sample.api.pods.iter().any(|pod| pod.uid == instance.uid)
-                    || sample.instances.iter().any(|one| one.uid == instance.uid)
-            };
-            let first = self.history.samples.iter().find(knows);
+            let first = self.first_sample_with(instance);
             is_begun && first.is_some_and(|first| epoch.start < first.at && first.after <= epoch.end)
+        })
+    }
+
+    /// Returns the first sample that has an instance's pod, in the API or on a machine.
+    pub(super) fn first_sample_with(&self, instance: &Instance) -> Option<&Sample> {
+        self.history.samples.iter().find(|sample| {
+            sample.api.pods.iter().any(|pod| pod.uid == instance.uid)
+                || sample.instances.iter().any(|one| one.uid == instance.uid)
         })
     }
 }

@@ -79,7 +79,7 @@ fn find_wrong_pods(history: &History, last: &Sample, application: &Application) 
 
 /// Describes an application that got more pods than the steps explain.
 pub(super) fn find_churn(plan: &Plan, history: &History, application: &Application) -> Option<String> {
-    let can_leave = !application.storage.has_data() && application.cpu_percent == 0;
+    let can_leave = !application.keeps_records() && application.cpu_percent == 0;
     let generations = |step: &Step| match &step.action {
         Action::Fault { .. } if can_leave && plainly_flapping(plan).is_some() => FLAPS,
         Action::Fault { times, .. } => times + 1,
@@ -88,7 +88,7 @@ pub(super) fn find_churn(plan: &Plan, history: &History, application: &Applicati
         Action::ForceDelete(name) => u64::from(*name == application.name),
         Action::Upgrade | Action::Downgrade | Action::Replace(_) | Action::Reboot => 0,
         Action::SwitchOff | Action::Shutdown | Action::Restore { .. } | Action::Recover(_) => 2,
-        Action::Rollout(_) | Action::Drain(_) | Action::Exhaust(_) => 2,
+        Action::Rollout(_) | Action::Drain(_) | Action::Exhaust(_) | Action::Remove { .. } => 2,
     };
     // A reboot may move a pod from each node, and then spreads the pods.
     let reboots = history.spans.iter().filter(|span| matches!(span.event, Event::Command(Command::Reboot, _)));

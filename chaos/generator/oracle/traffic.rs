@@ -27,7 +27,7 @@ impl Judge<'_> {
 
     pub(super) fn find_late_failover(&self) -> Option<String> {
         // Only a pod without a request certainly has room elsewhere.
-        if self.is_exclusive() || self.application.cpu_percent > 0 {
+        if !self.may_overlap() || self.application.cpu_percent > 0 {
             return None;
         }
         self.history.spans.iter().find_map(|span| self.find_delay(span))
@@ -105,6 +105,6 @@ impl Judge<'_> {
 }
 
 /// Returns the pod of an instance, unless it is deleted or has ended.
-fn active_pod<'s>(sample: &'s Sample, instance: &Instance) -> Option<&'s PodView> {
+pub(super) fn active_pod<'s>(sample: &'s Sample, instance: &Instance) -> Option<&'s PodView> {
     sample.api.pods.iter().find(|pod| pod.uid == instance.uid && !pod.is_deleted && pod.end_reason.is_none())
 }

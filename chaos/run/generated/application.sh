@@ -49,14 +49,50 @@ await_peer() {
     done
 }
 
+# The journal is in $DATA, or at the URL $QUEUE. generator/journal.rs describes it.
+load_journal() {
+    if [ -n "$QUEUE" ]; then
+        timeout 5 wget -qO- "$QUEUE"
+    elif [ -e "$DATA/journal" ]; then
+        cat "$DATA/journal"
+    fi
+}
+
+store_journal() {
+    if [ -n "$QUEUE" ]; then
+        timeout 5 wget -qO /dev/null --post-data "$1" "$QUEUE"
+    else
+        echo "$1" >"$DATA/$writer" && mv "$DATA/$writer" "$DATA/journal"
+    fi
+}
+
+acknowledge() {
+    echo "$1" >/dev/journal.new && mv /dev/journal.new /dev/journal
+}
+
+# Acknowledges a record each second, until the journal is deleted.
+write_records() {
+    until past=$(load_journal); do sleep 1; done
+    writer=$(cat /proc/sys/kernel/random/uuid)
+    count=0
+    acknowledge "$past $writer:0"
+    while [ $count = 0 ] || [ -n "$QUEUE" ] || [ -e "$DATA/journal" ]; do
+        if store_journal "$past $writer:$((count + 1))"; then
+            count=$((count + 1))
+            acknowledge "$past $writer:$count"
+        fi
+        sleep 1
+    done
+}
+
+keep_records() {
+    [ -n "$QUEUE" ] || mkdir -p "$DATA"
+    while :; do write_records; done
+}
+
 mkdir /dev/www
 echo served >/dev/www/index.html
 [ -z "$PEERS" ] || httpd -p "$PEER_PORT" -h /dev/www
-if [ -d "$DATA" ] && [ ! -e "$DATA/marker" ]; then
-    # Of the pods that share a volume, the first one decides.
-    cat /proc/sys/kernel/random/uuid >"$DATA/$POD_UID"
-    ln "$DATA/$POD_UID" "$DATA/marker" || [ -e "$DATA/marker" ]
-fi
 [ -z "$HOG" ] || "exhaust_$HOG" &
 
 # Only `wait` lets the shell handle a signal at once.
@@ -67,6 +103,10 @@ if [ -n "$PEERS" ] && [ -e "$DATA/member" ]; then
     wait $!
 fi
 [ ! -d "$DATA" ] || [ -z "$PEERS" ] || : >"$DATA/member"
+if [ "$KEEPS_RECORDS" = true ]; then
+    keep_records &
+    until [ -e /dev/journal ]; do sleep 0.1; done
+fi
 httpd -p "$PORT" -h /dev/www
 : >/dev/serving
 sleep 86400 &

@@ -1,5 +1,6 @@
 //! Runs the plans of [`crate::generator`] on systemd machines, each on a new cluster.
 
+mod queue;
 mod runner;
 
 use std::path::{Path, PathBuf};
@@ -149,6 +150,7 @@ async fn attempt(program: &Path, plan: &Plan, dir: &Path) -> Result<Verdict> {
     let executed = tokio::select! {
         history = execute(plan, &runner) => history,
         Err(error) = runner.boot_rebooted_machines() => Err(error),
+        Err(error) = queue::serve() => Err(error),
     };
     let history = match executed {
         Ok(history) => history,

@@ -17,9 +17,10 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
+use super::queue;
 use crate::generator::{
-    Action, ApiView, Application, Command, DATA_PATH, Fault, Instance, Margins, NAMESPACE, Observation, Outcome,
-    PEERS_SUFFIX, PORT, Plan, Resource, Runner, Storage,
+    Action, ApiView, Application, Command, DATA_PATH, Fault, Instance, Journal, Margins, NAMESPACE, Observation,
+    Outcome, PEERS_SUFFIX, PORT, Plan, Resource, Runner, Storage,
 };
 use crate::run::targets::blocking;
 use crate::run::trials::cluster::{Cluster, OBSERVER, POSTGRES_ARCHIVE, list, provide_files};
@@ -29,6 +30,8 @@ use crate::run::wait::WAIT_TIMEOUT;
 /// The machines share a few busy cores, and a fault takes seconds to inject and to end.
 pub const MARGINS: Margins = Margins { load: Duration::from_secs(30), election: Duration::ZERO };
 const IMAGE: &str = "hactl.local/shell:1";
+/// The same image with a `VOLUME` at [`DATA_PATH`].
+const VOLUME_IMAGE: &str = "hactl.local/shell-with-volume:1";
 /// The number of threads or connections that a node can have if an application exhausts them.
 const RESOURCE_LIMIT: u32 = 1500;
 /// The default of the setting `disk-reserve`.
@@ -70,7 +73,9 @@ impl LabRunner {
     pub async fn install(program: &Path, plan: &Plan) -> Result<Self> {
         let lab = new_lab(Backend::Systemd, program).await?;
         let cluster = Cluster::start(lab, topology(plan)?, provide_files).await?;
-        let script = format!("archive={POSTGRES_ARCHIVE} image={IMAGE}\n{}", include_str!("image.sh"));
+        let variables =
+            format!("archive={POSTGRES_ARCHIVE} image={IMAGE} volume_image={VOLUME_IMAGE} data={DATA_PATH}");
+        let script = format!("{variables}\n{}", include_str!("image.sh"));
         try_join_all(plan.nodes().map(|node| cluster.sh(&node.name, &script))).await?;
 
         let power = plan.machines.iter().map(|machine| (machine.name.clone(), Mutex::new(Power::On))).collect();
@@ -127,9 +132,13 @@ impl LabRunner {
         blocking(machine, operation).await
     }
 
-    /// Runs a command of a guide on a master.
-    async fn run_on(&self, master: &str, command: fn(&Lab, &Machine) -> Result<()>) -> Result<Outcome> {
-        let machine = self.cluster.lab.machine(master)?;
+    /// Runs a command of a guide on a machine.
+    async fn run_on(
+        &self,
+        name: &str,
+        command: impl FnOnce(&Lab, &Machine) -> Result<()> + Send + 'static,
+    ) -> Result<Outcome> {
+        let machine = self.cluster.lab.machine(name)?;
         Ok(match blocking(self.cluster.lab.clone(), move |lab| command(lab, &machine)).await {
             Ok(()) => Outcome::Done,
             Err(error) => Outcome::Refused(format!("{error:#}")),
@@ -161,6 +170,11 @@ impl LabRunner {
             replaced
         };
         self.run_on(master, stop_and_replace).await
+    }
+
+    async fn rejoin(&self, worker: &str) -> Result<Outcome> {
+        let first = self.cluster.lab.machine(OBSERVER)?;
+        self.run_on(worker, move |lab, worker| lab.rejoin(worker, &first)).await
     }
 
     /// Gives a machine that has booted the limits that the plan's applications exhaust.
@@ -224,23 +238,30 @@ impl Runner for LabRunner {
             Some(Resource::Pids) => "pids",
             Some(Resource::Connections) => "connections",
         };
+        let queue = if application.storage == Storage::Elsewhere { queue::url(application) } else { String::new() };
         let script = format!(
             "export DATA={DATA_PATH} PORT={PORT} LIMIT={RESOURCE_LIMIT} HOG={hog} START_SECONDS={} STOP_SECONDS={}\n\
-             export PEER_PORT={PEER_PORT} PEERS='{}'\n{}",
+             export PEER_PORT={PEER_PORT} PEERS='{}' KEEPS_RECORDS={} QUEUE={queue}\n{}",
             application.start_seconds,
             application.stop_seconds,
             member_names(application).join(" "),
+            application.keeps_records(),
             include_str!("application.sh"),
         );
         let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
         let env = [field("POD_NAME", "metadata.name"), field("POD_UID", "metadata.uid")];
 
-        let mut container = json!({"image": IMAGE, "command": ["sh", "-ec", script], "env": env});
+        let image = if application.storage == Storage::ImageVolume { VOLUME_IMAGE } else { IMAGE };
+        let mut container = json!({"image": image, "command": ["sh", "-ec", script], "env": env});
         if application.has_probe {
             let request = json!({"path": "/", "port": PORT});
             container["readinessProbe"] = json!({"httpGet": request, "periodSeconds": 2, "timeoutSeconds": 5});
         }
         container
+    }
+
+    fn shared_directory(&self, application: &Application) -> String {
+        format!("{}/{}", lab::SHARED_DIR, application.name)
     }
 
     async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<StatusCode> {
@@ -297,6 +318,7 @@ impl Runner for LabRunner {
             Command::Restore(master) => self.begin_epoch(master, Lab::restore_snapshot).await,
             Command::Recover(master) => self.begin_epoch(master, |_, master| master.recover()).await,
             Command::Replace(master) => self.replace(master).await,
+            Command::Rejoin(worker) => self.rejoin(worker).await,
         }?;
         if let Outcome::Refused(reason) = &outcome {
             eprintln!("{command:?} was refused: {reason}");
@@ -402,35 +424,28 @@ fn read_instances(lab: &Lab, plan: &Plan) -> Result<Vec<Instance>> {
     let mut instances = Vec::new();
     for node in plan.nodes() {
         for root in lab.machine(&node.name)?.container_roots()? {
-            instances.extend(read_instance(plan, &node.name, &root)?);
+            instances.extend(read_instance(&node.name, &root)?);
         }
     }
     Ok(instances)
 }
 
 /// Reads the files of `application.sh`. Returns `None` for any other container, and for one that has ended.
-fn read_instance(plan: &Plan, machine: &str, root: &Path) -> Result<Option<Instance>> {
-    let read = |path: &str| unless_gone(std::fs::read_to_string(root.join(path.trim_start_matches('/'))));
-    let is_serving = read("/dev/serving")?.is_some();
-    let is_stopping = read("/dev/stopping")?.is_some();
-    let marker = if is_serving { read(&format!("{DATA_PATH}/marker"))? } else { None };
+fn read_instance(machine: &str, root: &Path) -> Result<Option<Instance>> {
+    let read = |name: &str| unless_gone(std::fs::read_to_string(root.join("dev").join(name)));
+    let is_serving = read("serving")?.is_some();
+    let is_stopping = read("stopping")?.is_some();
+    let journal = read("journal")?.map(|text| text.parse::<Journal>()).transpose()?;
     // This comes last, because it proves that the container still ran when the other files were missing.
-    let Some(identity) = read("/dev/instance")? else { return Ok(None) };
+    let Some(identity) = read("instance")? else { return Ok(None) };
     let Some((pod, uid)) = identity.trim().split_once(' ') else { return Ok(None) };
 
-    let application = plan.applications.iter().find(|application| application.owns(pod));
-    let application = application.with_context(|| format!("pod {pod} belongs to no application"))?;
-    let data = match marker {
-        Some(marker) => Some(marker.trim().to_owned()),
-        None if is_serving && application.storage.has_data() => Some("erased".to_owned()),
-        None => None,
-    };
     Ok(Some(Instance {
         machine: machine.to_owned(),
         pod: pod.to_owned(),
         uid: uid.to_owned(),
         is_serving,
         is_stopping,
-        data,
+        journal,
     }))
 }

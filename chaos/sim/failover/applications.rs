@@ -1,4 +1,4 @@
-//! What the applications' containers do: they start and stop slowly, wait for a peer, and keep a token in their volume.
+//! What the applications' containers do: they start and stop slowly, wait for a peer, and acknowledge records.
 //!
 //! They act whenever they are observed, so a stop may take half a second longer than it should.
 
@@ -12,7 +12,7 @@ use kubelet::runtime::{RuntimeContainer, label};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::generator::{Application, CONTAINER, Instance, Plan, Resource, Storage};
+use crate::generator::{Application, CONTAINER, Instance, Plan, Resource, Storage, Stores};
 use crate::sim::cluster::SimCluster;
 use crate::sim::nodes::{self, IMAGES};
 
@@ -45,8 +45,9 @@ pub fn container(application: &Application) -> Value {
 pub struct SimApplications<'a> {
     cluster: &'a SimCluster,
     plan: &'a Plan,
-    /// The node and ID of each container that has finished starting.
-    started: Mutex<BTreeSet<(u64, String)>>,
+    /// The machine, pod and ID of each container that has finished starting.
+    started: Mutex<BTreeSet<String>>,
+    stores: Mutex<Stores>,
 }
 
 struct Process<'a> {
@@ -69,7 +70,7 @@ fn has_passed(seconds: u64, since: Timestamp) -> bool {
 
 impl<'a> SimApplications<'a> {
     pub fn new(cluster: &'a SimCluster, plan: &'a Plan) -> Self {
-        Self { cluster, plan, started: Mutex::default() }
+        Self { cluster, plan, started: Mutex::default(), stores: Mutex::default() }
     }
 
     /// Lets each container act, and returns those that still run.
@@ -102,23 +103,34 @@ impl<'a> SimApplications<'a> {
             return Ok(None);
         }
 
-        let key = (*node, container.id.clone());
-        let mut started = self.started.lock();
-        if !started.contains(&key) && self.can_serve(process, all) {
-            runtime.set_ready(&container.id);
-            started.insert(key.clone());
-        }
-        let is_serving = started.contains(&key);
-
         let machine = nodes::name(*node);
-        let data = match application.storage {
-            Storage::HostPath if is_serving => Some(machine.clone()),
-            storage if is_serving && storage.has_data() => Some(self.read_data(process)?),
-            _ => None,
-        };
         let pod = container.label(label::POD_NAME).to_owned();
         let uid = container.label(label::POD_UID).to_owned();
-        Ok(Some(Instance { machine, pod, uid, is_serving, is_stopping: stopping_since.is_some(), data }))
+        let run = format!("{machine}/{uid}/{}", container.id);
+        let mut started = self.started.lock();
+        if !started.contains(&run) && self.can_serve(process, all) {
+            runtime.set_ready(&container.id);
+            started.insert(run.clone());
+        }
+        let is_serving = started.contains(&run);
+
+        let mut journal = None;
+        if is_serving && application.keeps_records() {
+            let store = self.find_store(process, &run)?;
+            journal = Some(self.stores.lock().append(&run, store));
+        }
+        Ok(Some(Instance { machine, pod, uid, is_serving, is_stopping: stopping_since.is_some(), journal }))
+    }
+
+    /// Returns the name of the store that a container writes to. `run` identifies the container.
+    fn find_store(&self, process: &Process<'_>, run: &str) -> Result<String> {
+        let name = &process.application.name;
+        Ok(match process.application.storage {
+            Storage::Stateless | Storage::Scratch | Storage::Layer | Storage::ImageVolume => run.to_owned(),
+            Storage::EmptyDir | Storage::Claim | Storage::ClaimTemplate => self.read_token(process)?,
+            Storage::HostPath => format!("{name} on {}", nodes::name(process.node)),
+            Storage::SharedClaim(_) | Storage::Elsewhere => name.clone(),
+        })
     }
 
     fn can_serve(&self, process: &Process<'_>, all: &[Process<'_>]) -> bool {
@@ -134,8 +146,8 @@ impl<'a> SimApplications<'a> {
             && (!application.needs_peer || !process.token().exists() || all.iter().any(is_peer))
     }
 
-    /// Returns the token in a container's volume. The first container that serves from a volume writes it.
-    fn read_data(&self, process: &Process<'_>) -> Result<String> {
+    /// Returns the token that identifies a volume of the kubelet. The first container that serves from it writes one.
+    fn read_token(&self, process: &Process<'_>) -> Result<String> {
         let path = process.token();
         let failure = || format!("{} runs without its volume", process.container.label(label::POD_NAME));
         if !path.exists() {

@@ -12,7 +12,7 @@ use state::State;
 use tokio::time::{sleep, timeout};
 
 use super::machines::SimMachine;
-use super::{REQUEST_TIMEOUT, SimRunner, agent};
+use super::{REQUEST_TIMEOUT, SimRunner, agent, applications};
 use crate::generator::Command;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,6 +34,7 @@ impl SimRunner<'_> {
                 self.start_epoch(self.machines.get(name)?, |first| self.cluster.read_offline_state(first)).await
             }
             Command::Replace(name) => self.replace(self.machines.get(name)?).await,
+            Command::Rejoin(name) => self.rejoin(self.machines.get(name)?).await,
         }
     }
 
@@ -121,6 +122,13 @@ impl SimRunner<'_> {
         self.cluster.hold(self.cluster.member_on(first));
         self.machines.release(machine).await;
         self.cluster.replace_in_place(first).await;
+        Ok(())
+    }
+
+    async fn rejoin(&self, machine: &SimMachine) -> Result<()> {
+        let node = machine.node.context("it is no node")?;
+        let runtime = self.cluster.rejoin_node(node).await?;
+        applications::prepare(&runtime);
         Ok(())
     }
 }

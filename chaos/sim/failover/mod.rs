@@ -124,6 +124,10 @@ impl Runner for SimRunner<'_> {
         applications::container(application)
     }
 
+    fn shared_directory(&self, _: &Application) -> String {
+        super::nodes::host_directory()
+    }
+
     async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<StatusCode> {
         let leader = self.cluster.leader().and_then(|id| self.cluster.process(id)).context("there is no leader")?;
         let (status, response) =

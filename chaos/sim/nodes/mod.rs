@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Pod;
@@ -17,6 +18,7 @@ use kubelet::{
     Config, ConnectError, Host, HostStats, HostSystemIdentifiers, IncomingMasterMessages, KubeletDependencies,
     MasterConnector, NodeCapacityOverrides, PlannedStop, RestartNotifier,
 };
+use master::sessions::{NodeOrigin, new_node};
 use parking_lot::{Mutex, MutexGuard};
 use rpc::client::FailoverClient;
 use rpc::pb;
@@ -41,6 +43,7 @@ pub const IMAGES: [&str; 2] = ["app:1", "app:2"];
 /// The name of the container of which the whole cluster runs at most one.
 pub const AT_MOST_ONCE_CONTAINER: &str = "once";
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// As in the real kubelet: echo requests per address, and the time between them.
 const PING_ATTEMPTS: u32 = 3;
 const PING_TIMEOUT: Duration = Duration::from_millis(300);
@@ -54,6 +57,8 @@ const MAX_PATH_FAULTS: usize = 16;
 pub struct SimNodes(Mutex<BTreeMap<u64, SimNode>>);
 
 struct SimNode {
+    /// The number of times that its machine has joined again.
+    rejoins: u64,
     guard: Arc<guard::HollowGuard>,
     runtime: Arc<HollowRuntime>,
     machine: Arc<SimNodeMachine>,
@@ -65,7 +70,7 @@ struct SimNode {
 impl SimNode {
     fn new(runtime: Arc<HollowRuntime>, data_dir: PathBuf) -> Self {
         let guard = Arc::new(guard::HollowGuard::start(runtime.clone()));
-        Self { guard, runtime, machine: Arc::default(), data_dir, running: None, holds: 0 }
+        Self { rejoins: 0, guard, runtime, machine: Arc::default(), data_dir, running: None, holds: 0 }
     }
 }
 
@@ -252,8 +257,14 @@ pub fn name(id: u64) -> String {
     }
 }
 
-fn uid(id: u64) -> String {
-    format!("uid-of-{}", name(id))
+fn uid(id: u64, rejoins: u64) -> String {
+    if rejoins == 0 { format!("uid-of-{}", name(id)) } else { format!("uid-{rejoins}-of-{}", name(id)) }
+}
+
+fn new_runtime(uid: &str) -> Arc<HollowRuntime> {
+    let runtime = Arc::new(HollowRuntime::new(CLUSTER_ID, uid));
+    IMAGES.iter().for_each(|image| runtime.publish(image));
+    runtime
 }
 
 fn address(id: u64) -> Ipv4Addr {
@@ -263,11 +274,15 @@ fn address(id: u64) -> Ipv4Addr {
     }
 }
 
-/// Points each `hostPath` at one temporary directory, which the kubelet creates and which stays empty.
+/// Returns the temporary directory that stands for every path on a machine. The kubelet creates it, and it stays empty.
+pub fn host_directory() -> String {
+    std::env::temp_dir().join("hactl-sim-host").display().to_string()
+}
+
 fn redirect_host_paths(pod: &mut Pod) {
     let volumes = pod.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten());
     for host_path in volumes.filter_map(|volume| volume.host_path.as_mut()) {
-        host_path.path = std::env::temp_dir().join("hactl-sim-host").display().to_string();
+        host_path.path = host_directory();
     }
 }
 
@@ -353,15 +368,34 @@ impl SimCluster {
 
     /// Creates a node and starts its kubelet.
     pub async fn add_node(self: &Arc<Self>, id: u64) {
-        let node =
-            master::sessions::new_node(&name(id), &uid(id), master::sessions::NodeOrigin::Known, self.wall_clock(1))
-                .expect("a good name");
+        let uid = uid(id, 0);
+        let node = new_node(&name(id), &uid, NodeOrigin::Known, self.wall_clock(1)).expect("a good name");
         let first = self.process(1).expect("the first master runs");
         first.replica.propose(node).await.expect("a whole cluster takes a write");
-        let runtime = Arc::new(HollowRuntime::new(CLUSTER_ID, &uid(id)));
-        IMAGES.iter().for_each(|image| runtime.publish(image));
-        self.nodes.lock().insert(id, SimNode::new(runtime, data_dir(id)));
+        self.nodes.lock().insert(id, SimNode::new(new_runtime(&uid), data_dir(id)));
         self.start_node(id);
+    }
+
+    /// Gives a machine whose Node was deleted a new one, and starts it with an empty disk. Returns its new runtime.
+    ///
+    /// # Errors
+    /// Fails if no leader creates the Node. The machine is then unchanged.
+    pub async fn rejoin_node(self: &Arc<Self>, id: u64) -> Result<Arc<HollowRuntime>> {
+        let rejoins = self.nodes.lock().get(&id).context("there is no such node")?.rejoins + 1;
+        let uid = uid(id, rejoins);
+        let leader = self.leader().context("there is no leader")?;
+        let replica = self.process(leader).context("the leader does not run")?.replica;
+        let node = new_node(&name(id), &uid, NodeOrigin::Known, self.wall_clock(leader)).expect("a good name");
+        // The write is rejected if an earlier attempt took effect without a response.
+        tokio::time::timeout(JOIN_TIMEOUT, replica.propose(node)).await??;
+        ensure!(replica.local_state().by_uid(&uid).is_some(), "the Node was not created");
+
+        self.stop_machine(id).await;
+        std::fs::remove_dir_all(data_dir(id))?;
+        let runtime = new_runtime(&uid);
+        self.nodes.lock().insert(id, SimNode { rejoins, ..SimNode::new(runtime.clone(), data_dir(id)) });
+        self.start_node(id);
+        Ok(runtime)
     }
 
     /// Starts a node's kubelet, unless it is running or held down by a fault.
@@ -378,7 +412,7 @@ impl SimCluster {
             cluster_id: CLUSTER_ID.into(),
             epoch: 1,
             node_name: name(id),
-            node_uid: uid(id),
+            node_uid: uid(id, node.rejoins),
 
             masters: addresses.clone(),
             node_ips: vec![address(id).into()],
@@ -398,6 +432,7 @@ impl SimCluster {
         let uplink = Arc::new(SimConnector {
             world: self.clone(),
             node: id,
+            uid: config.node_uid.clone(),
             shutdown: shutdown.clone(),
             next: AtomicUsize::new(own_master(id).map_or(id, |master| master - 1) as usize),
             addresses: Mutex::new(addresses),
@@ -559,6 +594,7 @@ fn has_ended(pod: &state::Record) -> bool {
 struct SimConnector {
     world: Arc<SimCluster>,
     node: u64,
+    uid: String,
     shutdown: CancellationToken,
     next: AtomicUsize,
     addresses: Mutex<Vec<String>>,
@@ -597,7 +633,7 @@ impl MasterConnector for SimConnector {
             );
             let opened = tokio::select! {
                 () = process.shutdown.cancelled() => Err(closed()),
-                opened = process.control_plane.sessions.open(name(self.node), uid(self.node), up) => opened,
+                opened = process.control_plane.sessions.open(name(self.node), self.uid.clone(), up) => opened,
             };
             let down = opened.map_err(|status| ConnectError::rejected(address, &status))?;
             let down = net.deliver_stream((id, self.node), "down", down, ends, |message| {

@@ -18,7 +18,7 @@ async fn nodes(of: &[TestNodeContainers<'_>]) -> Arc<SimCluster> {
     let trace = Arc::new(SimulationTrace::new(false));
     let cluster = SimCluster::new(SeededRng::new(1), 1, 1, trace.clone(), SimulationChecker::new(trace));
     for (id, (running, made)) in (FIRST_NODE_ID..).zip(of) {
-        let engine = Arc::new(HollowRuntime::new(CLUSTER_ID, &uid(id)));
+        let engine = Arc::new(HollowRuntime::new(CLUSTER_ID, &uid(id, 0)));
         engine.publish(IMAGE);
         engine.pull_image(IMAGE, None, &mut |_, _| {}).await.expect("it is published");
         for pod in running.iter().chain(*made) {
@@ -47,7 +47,7 @@ fn bound(pods: &[(&str, u64)]) -> state::State {
         StoreTransactionOp::put(PutObjectOp { key, header, ..PutObjectOp::default() })
     };
     let ids = [FIRST_NODE_ID, FIRST_NODE_ID + 1];
-    let mut ops: Vec<StoreTransactionOp> = ids.iter().map(|id| put(Key::node(name(*id)), &uid(*id), "")).collect();
+    let mut ops: Vec<StoreTransactionOp> = ids.iter().map(|id| put(Key::node(name(*id)), &uid(*id, 0), "")).collect();
     ops.push(put(Key::namespace("default"), "uid-of-default", ""));
     ops.extend(pods.iter().map(|(pod, id)| put(Key::new("", "pods", "default", *pod), pod, &name(*id))));
     let mut state = state::State::default();

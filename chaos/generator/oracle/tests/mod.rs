@@ -1,7 +1,10 @@
 //! Tests the oracle on histories that are known to be right or wrong.
 
 mod planned;
+mod records;
+mod removal;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use control::failover::health::UNSTEADY;
@@ -9,7 +12,8 @@ use control::failover::health::UNSTEADY;
 use super::*;
 use crate::generator::history::{Event, Span};
 use crate::generator::{
-    Action, ApiView, Application, Fault, Instance, Machine, NodeView, Observation, PodView, Step, Storage, Strategy,
+    Action, ApiView, Application, Fault, Instance, Machine, NodeView, Observation, PodView, Step, Storage, Stores,
+    Strategy,
 };
 
 const NONE: [&str; 0] = [];
@@ -26,13 +30,13 @@ struct Run {
 }
 
 fn web() -> Application {
-    Application::new("web")
+    Application::stateless("web")
 }
 
 /// Reads pods such as `a@n1 b@n2?`. One with a question mark still starts, and the pod `new` has a new template.
 /// One with an exclamation mark serves, but is no ready endpoint, and one with a tilde stops. A pod's name has
 /// only the first letter of its uid, so `a1` and `a2` have one name.
-fn observation(application: &Application, pods: &str) -> Observation {
+fn observation(pods: &str) -> Observation {
     let node = |name: &str| NodeView { name: name.to_owned(), is_ready: true, ..NodeView::default() };
     let mut api = ApiView { nodes: ["m1", "n1", "n2"].map(node).into(), ..ApiView::default() };
     let mut instances = Vec::new();
@@ -40,11 +44,6 @@ fn observation(application: &Application, pods: &str) -> Observation {
         let (uid, machine) = word.trim_end_matches(['?', '!', '~']).split_once('@').expect("a pod and its machine");
         let pod = format!("web-{uid:.1}");
         let is_serving = !word.ends_with('?');
-        let data = match application.storage {
-            Storage::Stateless | Storage::Scratch => None,
-            Storage::ClaimTemplate => Some(pod.clone()),
-            _ => Some(uid.to_owned()),
-        };
         let is_stopping = word.ends_with('~');
         if !word.ends_with(['?', '!', '~']) {
             api.endpoints.insert(uid.to_owned(), pod.clone());
@@ -57,21 +56,53 @@ fn observation(application: &Application, pods: &str) -> Observation {
             uid: uid.to_owned(),
             is_serving,
             is_stopping,
-            data,
+            journal: None,
         });
     }
     Observation { instances, api: Some(api), ..Observation::default() }
+}
+
+/// Lets the containers of an application acknowledge a record at each observation.
+#[derive(Default)]
+struct Containers {
+    stores: Stores,
+    /// The time at which each running container started, by the uid of its pod.
+    starts: BTreeMap<String, Duration>,
+}
+
+impl Containers {
+    fn write(&mut self, storage: Storage, at: Duration, instances: &mut [Instance]) {
+        self.starts.retain(|uid, _| instances.iter().any(|instance| instance.uid == *uid));
+        for instance in instances.iter_mut().filter(|instance| instance.is_serving) {
+            let start = self.starts.entry(instance.uid.clone()).or_insert(at);
+            let container = format!("{} at {start:?}", instance.uid);
+            let store = match storage {
+                Storage::Stateless | Storage::Scratch | Storage::Layer | Storage::ImageVolume => container.clone(),
+                Storage::EmptyDir => instance.uid.clone(),
+                Storage::HostPath | Storage::Claim => instance.machine.clone(),
+                Storage::ClaimTemplate => instance.pod.clone(),
+                Storage::SharedClaim(_) | Storage::Elsewhere => String::new(),
+            };
+            instance.journal = Some(self.stores.append(&container, store));
+        }
+    }
 }
 
 impl Run {
     /// Returns a run in which n1 is cut off from second 10 to second 35.
     fn new(application: Application, samples: &[(u64, &str)]) -> Self {
         let mut history = History::default();
-        for (second, pods) in samples {
-            history.end = Duration::from_secs(*second).saturating_sub(Duration::from_millis(500));
-            history.record(Duration::from_secs(*second), observation(&application, pods));
+        let mut containers = Containers::default();
+        let ends = samples.iter().skip(1).map(|(second, _)| *second).chain([1000]);
+        for ((start, pods), end) in samples.iter().zip(ends) {
+            for at in [Duration::from_secs(*start), Duration::from_secs(end) - Duration::from_millis(500)] {
+                let mut observation = observation(pods);
+                if application.keeps_records() {
+                    containers.write(application.storage, at, &mut observation.instances);
+                }
+                history.record(at, observation);
+            }
         }
-        history.end = Duration::from_secs(1000);
         let action = Action::Fault { machine: "n1".into(), fault: Fault::Cut, times: 1, pause: 0 };
         let steps = vec![Step { at: 10, seconds: 25, action }];
         let plan = Plan { machines: Machine::cluster(1, true, 2), applications: vec![application], steps };
@@ -141,23 +172,6 @@ fn a_remaining_stand_in_is_a_defect_even_for_an_unsteady_machine() {
 }
 
 #[test]
-fn only_a_long_absence_or_a_drain_may_cost_data() {
-    let cache = || Application { storage: Storage::EmptyDir, ..web() };
-    let caches = || Application { replicas: 2, ..cache() };
-    let cut = || Event::Fault("n1".into(), Fault::Cut);
-    let ending = |pods| [(0, "a@n1 c@m1"), (20, "a@n1 b@n2 c@m1"), (340, pods)];
-    assert_eq!(Run::new(caches(), &ending("a@n1 c@m1")).broken(), NONE);
-    assert_eq!(Run::new(caches(), &ending("b@n2 c@m1")).with(cut(), 280).broken(), [DATA]);
-    assert_eq!(Run::new(caches(), &ending("b@n2 c@m1")).with(cut(), 320).broken(), NONE);
-
-    let mut drained = Run::new(cache(), HASTY_MOVE);
-    drained.history.evicted.insert("a".into());
-    assert_eq!(drained.broken(), NONE);
-    drained.plan.applications[0].storage = Storage::Claim;
-    assert_eq!(drained.broken(), [DATA]);
-}
-
-#[test]
 fn a_long_silence_excuses_no_eviction_from_a_full_cluster() {
     let broken = |fault: Fault| {
         let samples = [(0, "a@n1 b@n2 c@m1"), (350, "b@n2 c@m1"), (360, "d@n1 b@n2 c@m1")];
@@ -172,9 +186,6 @@ fn a_long_silence_excuses_no_eviction_from_a_full_cluster() {
 fn an_exclusive_pod_gets_no_stand_in() {
     for strategy in [Strategy::NoSurge, Strategy::Recreate, Strategy::Stateful] {
         assert_eq!(Run::new(Application { strategy, ..web() }, RETURN).broken(), [ONCE]);
-    }
-    for storage in [Storage::HostPath, Storage::EmptyDir] {
-        assert_eq!(Run::new(Application { storage, ..web() }, RETURN).broken(), [ONCE]);
     }
     assert_eq!(Run::new(Application { storage: Storage::Scratch, ..web() }, RETURN).broken(), NONE);
 }
@@ -252,10 +263,14 @@ fn pods_and_traffic_leave_a_machine_that_alone_is_dead() {
 }
 
 #[test]
-fn scratch_space_fails_over_and_the_only_copy_of_data_does_not() {
-    let broken = |storage: Storage| Run::new(Application { storage, ..web() }, &[(0, "a@n1")]).broken_strictly();
-    assert_eq!(broken(Storage::Scratch), [FAILOVER]);
-    assert_eq!(broken(Storage::EmptyDir), NONE);
+fn only_a_declaration_demands_an_early_failover() {
+    let broken = |application: Application, pods: &str| Run::new(application, &[(0, pods)]).broken_strictly();
+    let single = || Application::new("web");
+    let pair = |storage: Storage| Application { replicas: 2, storage, ..single() };
+    assert_eq!(broken(single(), "a@n1"), NONE);
+    assert_eq!(broken(Application { storage: Storage::EmptyDir, ..web() }, "a@n1"), [FAILOVER]);
+    assert_eq!(broken(pair(Storage::Scratch), "a@n1 b@n2"), [FAILOVER]);
+    assert_eq!(broken(pair(Storage::EmptyDir), "a@n1 b@n2"), NONE);
 }
 
 #[test]

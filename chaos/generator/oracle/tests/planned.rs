@@ -4,22 +4,27 @@ use super::*;
 use crate::generator::{Command, Outcome};
 
 fn writer() -> Application {
-    Application { strategy: Strategy::Stateful, storage: Storage::ClaimTemplate, stop_seconds: 40, ..web() }
+    Application {
+        strategy: Strategy::Stateful,
+        storage: Storage::ClaimTemplate,
+        stop_seconds: 40,
+        ..Application::new("web")
+    }
 }
 
-fn done(command: Command) -> Event {
+pub(super) fn done(command: Command) -> Event {
     Event::Command(command, Outcome::Done)
 }
 
 /// Returns a run without faults, whose only event lasts from second 10 to second `end`.
-fn run(application: Application, samples: &[(u64, &str)], event: Event, end: u64) -> Run {
+pub(super) fn run(application: Application, samples: &[(u64, &str)], event: Event, end: u64) -> Run {
     let mut run = Run::new(application, samples);
     run.history.spans.clear();
     run.with(event, end)
 }
 
 /// Returns a run in which the user deletes the pod `a1` for its successor `a2`, and restores a snapshot that has `a1`.
-fn restore(application: Application, after: &[(u64, &str)]) -> Run {
+pub(super) fn restore(application: Application, after: &[(u64, &str)]) -> Run {
     let before = [(0, "a1@n1"), (11, "a1@n1~"), (51, "a2@n1")];
     let mut run = run(application, &[&before, after].concat(), Event::NewEpoch, 70);
     let restore = done(Command::Restore("m1".into()));
@@ -32,9 +37,10 @@ fn restore(application: Application, after: &[(u64, &str)]) -> Run {
 fn a_restored_pod_waits_for_the_one_that_runs_on_its_node() {
     let broken = |pods: &str| restore(writer(), &[(62, pods), (102, "a1@n1")]).broken_strictly();
     assert_eq!(broken("a2@n1~"), NONE);
-    assert_eq!(broken("a1@n1 a2@n1~"), [WRITER]);
+    assert_eq!(broken("a1@n1 a2@n1~"), [WRITER, DATA, ONCE]);
 
-    let elsewhere = restore(writer(), &[(62, "a2@n1~ a1@n2"), (102, "a1@n2")]);
+    let elsewhere =
+        restore(Application { storage: Storage::Stateless, ..writer() }, &[(62, "a2@n1~ a1@n2"), (102, "a1@n2")]);
     assert_eq!(elsewhere.broken_strictly(), NONE);
 }
 
@@ -42,7 +48,7 @@ fn a_restored_pod_waits_for_the_one_that_runs_on_its_node() {
 fn only_a_rolling_update_puts_two_pods_on_one_claim() {
     let has_two_writers = |strategy: Strategy, successor: &str| {
         let both = format!("a@n1~ {successor}");
-        let application = Application { strategy, storage: Storage::Claim, ..web() };
+        let application = Application { strategy, storage: Storage::Claim, ..Application::new("web") };
         Run::new(application, &[(0, "a@n1"), (20, &both), (40, successor)]).broken().contains(&WRITER)
     };
     assert!(has_two_writers(Strategy::Recreate, "b@n1"));
@@ -64,8 +70,8 @@ fn the_status_does_not_hide_a_second_writer() {
         run.history.ok_statuses.push(Duration::from_secs(second));
         run.broken_strictly()
     };
-    assert_eq!(broken(90), [WRITER, STATUS]);
-    assert_eq!(broken(110), [WRITER]);
+    assert_eq!(broken(90), [WRITER, DATA, ONCE, STATUS]);
+    assert_eq!(broken(110), [WRITER, DATA, ONCE]);
 }
 
 #[test]
@@ -144,7 +150,7 @@ fn a_reboot_keeps_data_and_moves_a_stateless_pod_without_a_gap() {
 
     let recreated = &[(0, "a@n1"), (20, ""), (40, "b@n2")];
     assert_eq!(broken(Application { strategy: Strategy::Recreate, ..web() }, recreated), NONE);
-    assert_eq!(broken(Application { storage: Storage::EmptyDir, ..web() }, recreated), [DATA]);
+    assert_eq!(broken(Application { storage: Storage::EmptyDir, ..Application::new("web") }, recreated), [DATA]);
 }
 
 #[test]
