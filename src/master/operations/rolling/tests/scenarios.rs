@@ -479,7 +479,9 @@ impl UpgradeSimulation {
     /// Stores the Node `n1`, and a pod there that needs an hour to stop and is Ready since the given time.
     async fn store_slow_pod(&self, ready_since: &str) {
         if self.state().get(&Key::node("n1")).is_none() {
-            self.store(&builtin::NODE, &json!({"metadata": {"name": "n1", "uid": "n1"}, "spec": {}})).await;
+            let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+            let node = json!({"metadata": {"name": "n1", "uid": "n1"}, "spec": {}, "status": status});
+            self.store(&builtin::NODE, &node).await;
         }
         let containers = json!([{"name": "c", "image": "db"}]);
         let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": ready_since});
