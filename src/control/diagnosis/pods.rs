@@ -411,11 +411,8 @@ impl Inspection<'_> {
         if self.cluster.elapsed_ms(self.readiness_changed_ms()) < PREDECESSOR_GRACE_MS {
             return Cause::new(Code::Starting, message, "");
         }
-        let remedy = format!(
-            "Wait for the grace period of that pod. If it has passed, check the node with `hactl why node/{}`, and \
-             repair its storage or reboot it",
-            kinds::word(&self.stored.header.node)
-        );
+        let remedy = "Wait for the grace period of that pod. If it has passed, check the node that runs it with \
+                      `hactl why node/NAME`, and repair its storage or reboot it";
         Cause::new(Code::SlowStart, message, remedy)
     }
 
