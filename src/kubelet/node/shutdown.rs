@@ -36,10 +36,10 @@ use crate::client::planned_stop::PlannedStop;
 use crate::config::NodePolicy;
 use crate::eviction;
 use crate::eviction::limits::StorageLimitEnforcer;
-use crate::pod::successor;
 use crate::runtime::RuntimeContainerState;
 use crate::spec::roles;
 use crate::store::pod_failure::PodFailure;
+use crate::store::successor;
 use crate::volumes::csi::PLUGINS_REGISTRY;
 use crate::volumes::plugins::Mounter;
 

@@ -8,7 +8,6 @@ pub(crate) mod probe;
 pub(crate) mod quarantine;
 pub(crate) mod static_pods;
 pub(crate) mod status;
-pub(crate) mod successor;
 pub(crate) mod test_pod;
 #[cfg(test)]
 mod tests;

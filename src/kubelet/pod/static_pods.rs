@@ -37,11 +37,6 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MIRROR_RETRY_INTERVAL: Duration = Duration::from_secs(20);
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 
-/// Returns whether the pod comes from a manifest file on the node.
-pub fn is_static(pod: &core::Pod) -> bool {
-    pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR))
-}
-
 /// Returns the UIDs of static pods whose manifest was removed or changed and that are still terminating.
 fn terminating_uids(store: &Store) -> Vec<String> {
     let current = store.objects_of(STATIC_PODS);

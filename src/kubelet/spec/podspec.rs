@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1 as core;
+use objects::kinds::annotations::MIRROR;
 use objects::quantity;
 use objects::typed::TypedJson as _;
 use serde_json::Value;
@@ -25,6 +26,11 @@ pub fn is_test(pod: &core::Pod) -> bool {
 pub fn to_json(pod: &core::Pod) -> Value {
     let spec = pod.spec.as_ref().map_or(Value::Null, core::PodSpec::to_json);
     Value::from_iter([("spec", spec)])
+}
+
+/// Returns whether the pod comes from a manifest file on the node.
+pub fn is_static(pod: &core::Pod) -> bool {
+    pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR))
 }
 
 /// Returns the pod's UID, or an empty string if it has none.

@@ -8,6 +8,7 @@ pub(crate) mod leaving;
 pub(crate) mod pod_failure;
 pub(crate) mod pull_records;
 pub(crate) mod shared_storage;
+pub(crate) mod successor;
 pub(crate) mod withheld;
 
 use std::collections::BTreeMap;

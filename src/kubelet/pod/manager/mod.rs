@@ -20,12 +20,12 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use crate::node::ownership::NodeOwnership;
 use crate::plan::{self, PodGoal};
-use crate::pod::successor;
 use crate::pod::worker::{DesiredState, PodWorkerContext, has_status, supervise};
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 use crate::store::checkpoint::{CachedObject, STATIC_PODS};
 use crate::store::leaving::{Departure, LeavingPod};
+use crate::store::successor;
 use crate::store::{Store, key};
 use crate::util::json_text::JsonText;
 pub use sync_loop::CHECKPOINT_START_DELAY;

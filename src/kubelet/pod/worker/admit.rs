@@ -13,8 +13,8 @@ use crate::eviction::pressure;
 use crate::plan::allocation::PodResourceAllocation;
 use crate::plan::{DEFERRED_RETRY_INTERVAL, PodGoal};
 use crate::pod::admission::{self, PodAdmitResult};
-use crate::pod::static_pods;
 use crate::runtime::RuntimeContainer;
+use crate::spec::podspec;
 use crate::spec::security;
 use crate::store::checkpoint::{FitResult, PodCheckpoint};
 use crate::store::pod_failure::PodFailure;
@@ -48,7 +48,7 @@ impl Admission {
         let is_unstarted = containers.is_empty() && facts.checkpoint.attempts.is_empty();
         // No controller would replace a rejected static pod, and a running pod is not rejected because the checkpoint
         // was lost.
-        let is_new = is_unstarted && !static_pods::is_static(pod);
+        let is_new = is_unstarted && !podspec::is_static(pod);
 
         let mut rejection = None;
         if is_unstarted && let Err((reason, why)) = security::admit(pod, context.host.has_apparmor()) {

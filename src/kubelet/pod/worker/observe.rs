@@ -9,7 +9,6 @@ use super::error::{ActionError, Postponed};
 use super::timers::Reading;
 use super::{DesiredState, Phase, PodWorker, admit, lease, mounts, network};
 use crate::plan::{self, DrainInputs, PodGoal, RETRY_DELAY};
-use crate::pod::static_pods;
 use crate::runtime::{RuntimeContainer, label};
 use crate::spec::podspec;
 use crate::store::checkpoint::PolicyIdentity;
@@ -178,7 +177,7 @@ impl PodWorker {
             checkpoint.containers.recover(pod, status, containers);
         }
         // The manifest of a static pod may have been exported with the status of another pod.
-        if !static_pods::is_static(pod)
+        if !podspec::is_static(pod)
             && let Some(status) = &pod.status
         {
             checkpoint.containers.recover(pod, status, containers);

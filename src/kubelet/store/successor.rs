@@ -6,7 +6,6 @@ use k8s_openapi::api::core::v1 as core;
 use objects::local_data::{self, LocalData};
 use objects::typed::items;
 
-use super::static_pods;
 use crate::spec::env::ObjectSource;
 use crate::spec::podspec;
 use crate::store::Store;
@@ -21,7 +20,7 @@ pub fn reason_to_wait(store: &Store, pod: &core::Pod, is_confirmed: bool) -> Opt
     if is_confirmed && hold.is_none() {
         return None;
     }
-    if static_pods::is_static(pod) || controller_kind(pod) == Some("DaemonSet") || store.may_overlap(pod) {
+    if podspec::is_static(pod) || controller_kind(pod) == Some("DaemonSet") || store.may_overlap(pod) {
         return None;
     }
 
