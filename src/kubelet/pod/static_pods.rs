@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1 as core;
 use objects::kinds::annotations::MIRROR;
 use objects::kinds::builtin;
 use objects::meta;
