@@ -115,7 +115,7 @@ fn fixed_plans_do_no_harm_and_settle() {
 
 #[test]
 fn drawn_plans_do_no_harm_and_settle() {
-    assert_succeeds(&format!("sim --drill failover --seed 1 --seeds 4 --timings 16 --no-shrink --jobs {JOBS}"));
+    assert_succeeds(&format!("sim --drill failover --seed 1 --seeds 5 --timings 16 --no-shrink --jobs {JOBS}"));
 }
 
 fn traced(run: &str, to: &Path) -> (Vec<u8>, SimulationReport) {
