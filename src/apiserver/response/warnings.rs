@@ -54,17 +54,24 @@ pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Ve
 }
 
 /// Returns a warning for each place where a write adds [`AT_MOST_ONCE`] without effect: the labels, and the
-/// annotations of a workload, claim or volume. Other kinds are not checked, because an operator may pass it on.
+/// annotations of a workload, claim or volume. Other kinds are not checked, because an operator may pass it on. The
+/// same goes for [`STATELESS`] as a label.
 pub fn misplaced_opt_in(plural: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
     let fields: &[&str] = match plural {
         "pods" | "storageclasses" => &["labels"],
         "deployments" | "statefulsets" | "persistentvolumeclaims" | "persistentvolumes" => &["labels", "annotations"],
         _ => &[],
     };
+    let is_added = |field: &str, key: &str| {
+        let path = ["metadata", field, key];
+        meta::at(new, &path).is_some() && old.is_none_or(|old| meta::at(old, &path).is_none())
+    };
     let mut warnings = Vec::new();
+    if is_added("labels", STATELESS) {
+        warnings.push(format!("metadata.labels[{STATELESS}]: has no effect; use `kubectl annotate`"));
+    }
     for &field in fields {
-        let path = ["metadata", field, AT_MOST_ONCE];
-        if meta::at(new, &path).is_some() && old.is_none_or(|old| meta::at(old, &path).is_none()) {
+        if is_added(field, AT_MOST_ONCE) {
             warnings.push(format!(
                 "metadata.{field}[{AT_MOST_ONCE}]: has no effect; annotate the StorageClass or the pod template"
             ));
@@ -122,6 +129,10 @@ mod tests {
             let object = json!({"metadata": {field: {AT_MOST_ONCE: "true"}}});
             assert_eq!(misplaced_opt_in(plural, &object, None).len(), count, "{plural} {field}");
             assert!(misplaced_opt_in(plural, &object, Some(&object)).is_empty());
+        }
+        for (field, count) in [("labels", 1), ("annotations", 0)] {
+            let object = json!({"metadata": {field: {STATELESS: "false"}}});
+            assert_eq!(misplaced_opt_in("namespaces", &object, None).len(), count);
         }
     }
 }

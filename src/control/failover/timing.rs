@@ -100,6 +100,8 @@ pub const UNSTEADY_ADVANCE: Duration = Duration::from_secs(5);
 /// How long after its grace period a pod that hactl has evicted holds up its replacement if its node has failed. The
 /// failure alone would have led to a replacement by then.
 pub const MAX_STOP_WAIT: Duration = UPSTREAM_GRACE_PERIOD.saturating_add(UPSTREAM_TOLERATION);
+/// Time that a running kubelet gets, beyond a pod's grace period, to learn that its Node was deleted and kill the pod.
+pub const REMOVAL_NOTICE: Duration = Duration::from_secs(5);
 /// Time without a heartbeat after which a cloud machine that holds no data is replaced, although it runs.
 pub const MACHINE_TIMEOUT: Duration = UPSTREAM_TOLERATION;
 

@@ -54,10 +54,12 @@ pub fn events_of<'a>(
     Ok(state.retained_events(revision).filter(move |event| resources.contains(&Resource::of(&event.key))))
 }
 
-/// Returns whether the history that is still kept shows a deletion of the object at `key` after `revision`.
-pub fn was_deleted_after(state: &State, key: &Key, revision: Revision) -> bool {
+/// Returns the last version of the object at `key`, if the history that is still kept shows its deletion after
+/// `revision`.
+pub fn deleted_after<'a>(state: &'a State, key: &'a Key, revision: Revision) -> Option<&'a Record> {
     let topic = WatchTopic::name(Resource::of(key), &key.name);
-    state.retained_events_on(topic, revision).any(|event| event.new.is_none() && event.key == *key)
+    let deletions = state.retained_events_on(topic, revision).filter(|event| event.new.is_none() && event.key == *key);
+    deletions.last()?.old.as_deref()
 }
 
 /// Returns whether the selector matches the object's labels.

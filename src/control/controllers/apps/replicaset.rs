@@ -228,7 +228,7 @@ fn sync_vacancies(
 
     let mut vacancies = Vacancies::default();
     for replica in displaced.iter().filter(|replica| replica.stand_in.is_none()) {
-        match replica.fill(starting + vacancies.names.len() < unavailable) {
+        match replica.fill(set.state, starting + vacancies.names.len() < unavailable) {
             Vacancy::Restore(at) => {
                 vacancies.restored += 1;
                 if set.has_budget() {

@@ -78,5 +78,9 @@ pub fn restore(
     for (key, pod) in replica.originals[at + 1..].iter().chain(&replica.stand_in) {
         batch = batch.and(write::delete(key, pod, set.cx));
     }
-    set.push(batch.and(charge), "PodReturned", &format!("Pod {} has returned, and needs no stand-in", key.name));
+    set.push(
+        batch.and(charge),
+        "PodReturned",
+        &format!("Pod {} counts as a replica again, without a stand-in", key.name),
+    );
 }

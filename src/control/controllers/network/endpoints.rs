@@ -67,7 +67,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         // Endpoints that a user wrote also go with their Service, but may be created before it.
         if let Some(endpoints) = current {
             let is_managed = endpoints.header.labels.get(MANAGED_BY) == Some(MANAGER);
-            if is_managed || query::was_deleted_after(state, key, endpoints.revision) {
+            if is_managed || query::deleted_after(state, key, endpoints.revision).is_some() {
                 plan.writes.extend(write::delete(&endpoints_key, endpoints, cx));
             }
         }

@@ -307,6 +307,45 @@ fn a_withdrawn_declaration_ends_an_overlap_in_favour_of_the_original() {
 }
 
 #[test]
+fn a_lost_pod_gets_no_further_stand_in_once_the_declaration_is_withdrawn() {
+    let mut cluster = Cluster::with_stand_in(json!({}));
+    cluster.declare(&cluster.workload.clone(), "false");
+    cluster.world.delete(&cluster.replacement());
+    assert_eq!(cluster.after(60), "not ready");
+    assert_eq!(cluster.counts(), (0, 1));
+}
+
+#[test]
+fn every_replica_set_has_the_current_declaration_so_that_an_undo_keeps_it() {
+    let mut cluster = Cluster::with_replicas(1);
+    cluster.world.change(
+        &cluster.workload,
+        "spec.template.spec.containers",
+        json!([{"name": "c", "image": "image:2"}]),
+    );
+    for (annotations, expected) in [(json!({STATELESS: "false"}), Some("false")), (json!({}), None)] {
+        cluster.world.change(&cluster.workload, "metadata.annotations", annotations);
+        let sets = cluster.world.list(REPLICA_SETS, "default");
+        let values = Vec::from_iter(sets.iter().map(|(_, set)| json::entry(set, "metadata.annotations", STATELESS)));
+        assert_eq!(values, [expected; 2]);
+    }
+}
+
+#[test]
+fn a_pod_whose_running_node_is_deleted_is_replaced_only_when_that_has_stopped_it() {
+    // The number of replicas, whether the node was silent, and the pod's state after 30 s. It has 30 s to stop.
+    for (replicas, is_silent, expected) in [(1, false, "ready"), (1, true, "deleted"), (2, false, "deleted")] {
+        let mut cluster = Cluster::undeclared(DEPLOYMENTS, deployment("web", replicas));
+        cluster.report_restart("True");
+        if is_silent {
+            cluster.fail();
+        }
+        cluster.world.remove(&Key::node("node-1"));
+        assert_eq!([30, 6].map(|seconds| cluster.after(seconds)), [expected, "deleted"], "{replicas} {is_silent}");
+    }
+}
+
+#[test]
 fn a_stand_in_is_an_ordinary_endpoint_beside_its_original() {
     let mut cluster = Cluster::with_data();
     assert_eq!(serving(&mut cluster), ["node-2", "node-2"]);

@@ -73,11 +73,14 @@ impl Replica<'_> {
 
     /// Decides about a replica without a stand-in. It `is_needed` unless its ReplicaSet has been scaled down so far
     /// that the other pods fill all places.
-    pub fn fill(&self, is_needed: bool) -> Vacancy {
+    pub fn fill(&self, state: &State, is_needed: bool) -> Vacancy {
+        let may_overlap = || self.originals.iter().all(|(key, pod)| can_overlap(state, key, pod));
         match self.first_returned() {
             Some(at) => Vacancy::Restore(at),
-            None if is_needed => Vacancy::CreateStandIn,
-            None => Vacancy::Delete,
+            None if !is_needed => Vacancy::Delete,
+            None if may_overlap() => Vacancy::CreateStandIn,
+            // Its owner has withdrawn the declaration.
+            None => Vacancy::Restore(0),
         }
     }
 

@@ -160,7 +160,7 @@ fn annotation(object: &Record) -> Result<Option<bool>, DecodeError> {
         return Ok(None);
     }
     let PartialObjectMetadata { metadata } = record::decode(object)?;
-    Ok(typed::annotation(&metadata, STATELESS).map(|value| value == "true"))
+    Ok(typed::annotation(&metadata, STATELESS).and_then(|value| value.parse().ok()))
 }
 
 /// The Deployment, ReplicaSet or ReplicationController that a user has created.

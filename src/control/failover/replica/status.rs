@@ -25,8 +25,10 @@
 //! If the Node itself is deleted, its pods are removed: see [`orphans`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use objects::typed::items;
 use state::resource::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
 use state::{Key, Record, Resource, Revision, State};
 
@@ -36,7 +38,7 @@ use crate::failover::clock::Clock;
 use crate::failover::fence::lease;
 use crate::failover::health::evidence::{Evidence, RemoteProbe};
 use crate::failover::health::{self, Degradation, Health, STATUS_UNKNOWN_REASON, Verdict, storage_grace, taints};
-use crate::failover::timing::{self, LAST_ENDPOINT_POLL, MAX_STOP_WAIT, NODE_JOIN_TIMEOUT};
+use crate::failover::timing::{self, LAST_ENDPOINT_POLL, MAX_STOP_WAIT, NODE_JOIN_TIMEOUT, REMOVAL_NOTICE};
 use crate::network::backends;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, query, record};
@@ -112,7 +114,7 @@ impl<'a> Policy<'a> {
                 }
             }
             Role::Stopping => {
-                if !NodeHeader::new(self.node).is_ready() && clock.has_passed(MAX_STOP_WAIT, pod.header.deletion_ms) {
+                if !NodeHeader::new(self.node).is_ready() && is_stop_overdue(pod, clock) {
                     return Some(Step::Unmark);
                 }
             }
@@ -162,6 +164,14 @@ impl<'a> Policy<'a> {
     }
 }
 
+/// Returns whether [`MAX_STOP_WAIT`] has passed since the end of a terminating pod's grace period. It counts from the
+/// deletion, because a later start would be taken for a wrong clock.
+fn is_stop_overdue(pod: &Record, clock: &mut Clock) -> bool {
+    let grace = Duration::from_secs(PodHeader::new(pod).deletion_grace_seconds().unwrap_or(0).unsigned_abs());
+    let deleted_ms = pod.header.deletion_ms.saturating_sub(timing::millis(grace));
+    clock.has_passed(grace.saturating_add(MAX_STOP_WAIT), deleted_ms)
+}
+
 /// Returns whether a Service has a ready pod on a node that reports or is known to serve.
 fn is_served(state: &State, key: &Key) -> bool {
     let Some(service) = state.get(key).and_then(|one| record::decode_or_skip::<Service>(one)) else { return false };
@@ -191,7 +201,13 @@ fn is_replica(state: &State, pod: &Record) -> bool {
 }
 
 /// Returns those of the `pods` of the missing Node `node` that are removed now. To delete a Node is to declare that its
-/// machine is off. Only a new pod waits, if its node may yet join, and a pod with a fencing lease, until that expires.
+/// machine is off. These pods wait:
+///
+/// | Pod | Until |
+/// |---|---|
+/// | has a fencing lease | that has expired |
+/// | runs on a Node that was deleted while its kubelet reported, and may not overlap | the kubelet has stopped it |
+/// | is new | its node has had time to join |
 pub(crate) fn orphans<'a>(
     state: &State,
     node: &Key,
@@ -199,14 +215,37 @@ pub(crate) fn orphans<'a>(
     timers: &mut Timers,
     clock: &mut Clock,
 ) -> Vec<(&'a Key, &'a Record)> {
-    pods.retain(|(_, pod)| {
+    pods.retain(|&(key, pod)| {
         if lease::duration(pod).is_some() {
             return false;
         }
-        let deadline_ms =
-            timing::after(timers.corrected_ms(&pod.header.uid, pod.header.creation_ms), NODE_JOIN_TIMEOUT);
-        let is_new = PodHeader::new(pod).is_pending() && pod.header.deletion_ms == 0 && timers.now_ms() < deadline_ms;
-        !is_new || query::was_deleted_after(state, node, pod.created) || clock.has_reached(deadline_ms)
+        let Some(last) = query::deleted_after(state, node, pod.created) else {
+            return !may_await_its_node(pod, timers, clock);
+        };
+        let was_reporting = !NodeHeader::new(last).is_unknown() && !taints::is_out_of_service(last);
+        if !was_reporting || can_overlap(state, key, pod) {
+            return true;
+        }
+        let Some(stop_time) = time_to_stop(pod) else { return true };
+        let deleted_ms = timers.first_seen_ms(&last.header.uid, last.header.creation_ms);
+        clock.has_reached(timing::after(deleted_ms, stop_time))
     });
     pods
+}
+
+fn may_await_its_node(pod: &Record, timers: &mut Timers, clock: &mut Clock) -> bool {
+    let deadline_ms = timing::after(timers.corrected_ms(&pod.header.uid, pod.header.creation_ms), NODE_JOIN_TIMEOUT);
+    PodHeader::new(pod).is_pending() && pod.header.deletion_ms == 0 && !clock.has_reached(deadline_ms)
+}
+
+/// Returns how long a kubelet needs to learn of its removal and stop a pod, or `None` if no container of it runs.
+fn time_to_stop(pod: &Record) -> Option<Duration> {
+    let Pod { spec, status, .. } = record::decode_or_skip(pod)?;
+    let status = status?;
+    let mut containers = items(&status.container_statuses).iter().chain(items(&status.init_container_statuses));
+    if !containers.any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some())) {
+        return None;
+    }
+    let grace = Duration::from_secs(spec?.termination_grace_period_seconds?.unsigned_abs());
+    Some(grace.saturating_add(REMOVAL_NOTICE))
 }

@@ -10,6 +10,7 @@ use state::{Key, Record};
 use super::decide::{self, Disposition, PodFacts, Reason, Room};
 use super::pod::{DrainedPod, name, pods_on};
 use super::{Drain, Forecast};
+use crate::failover::replica::{self, OverlapError};
 use crate::maintenance::moves::{BACKOFF_MS, Move, Obstacle};
 use crate::object::header::PodHeader;
 use crate::object::{query, record};
@@ -247,6 +248,10 @@ impl<'a> Drain<'a, '_> {
         if has_operator && let Some(owner) = pod.owner {
             let owner = format!("{}.{}/{}", owner.resource, owner.group, owner.name);
             remedy = format!("look for the reason in the log of the operator of {owner}, or {remedy}");
+        }
+        if let Err(OverlapError::Undeclared { command, .. }) = replica::check_overlap(self.state, pod.key, pod.current)
+        {
+            remedy = format!("{remedy}, or let the replacement start first with `{command}` if the pod keeps no state");
         }
         if let Some(reason) = stays {
             remedy = reason.or_opt_out(remedy);

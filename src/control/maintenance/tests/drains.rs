@@ -407,12 +407,11 @@ fn a_pod_that_may_not_overlap_has_stopped_before_its_replacement_exists() {
 
 #[test]
 fn a_machine_that_fails_while_a_pod_stops_delays_its_replacement_no_longer_than_an_eviction() {
-    let mut world = crowded(deployment("web", 1));
+    let mut world = crowded(with(deployment("web", 1), "spec.template.spec.terminationGracePeriodSeconds", 120.into()));
     world.dead_nodes.insert("a".into());
     drain_first_node(&mut world);
     world.silence("a", true);
-    // The grace period is 30 s.
-    for (seconds, replacements) in [(375, 0), (10, 1)] {
+    for (seconds, replacements) in [(465, 0), (10, 1)] {
         world.advance(Duration::from_secs(seconds));
         assert_eq!(world.pods().len(), replacements);
     }

@@ -5,6 +5,7 @@
 //! rollback made current again.
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetSpec};
+use objects::kinds::annotations::STATELESS;
 use objects::kinds::apps::workload::{OBSERVED_DIGESTS, RESTARTED_FOR};
 use objects::meta;
 use objects::typed::{self, DecodeError, TypedApiObject, TypedJson};
@@ -86,6 +87,7 @@ fn revision(set: &OwnedReplicaSet) -> i64 {
 /// Updates the new ReplicaSet's revision, copied annotations and `minReadySeconds`, and the Deployment's revision.
 pub fn sync(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) {
     mark_superseded(deployment, sets);
+    mirror_declaration(deployment, sets);
 
     let next = sets.old.iter().map(revision).max().unwrap_or(0).saturating_add(1);
     let Some(set) = &mut sets.new else { return };
@@ -136,6 +138,19 @@ fn mark_superseded(deployment: &DeploymentSync<'_>, sets: &mut DeploymentReplica
             set.set_annotation(private::SUPERSEDED, "true");
         } else if typed::annotation(&set.object.metadata, private::SUPERSEDED).is_some() {
             typed::remove_annotation(&mut set.object.edit().metadata, private::SUPERSEDED);
+        }
+    }
+}
+
+/// Gives every ReplicaSet the Deployment's [`STATELESS`]. `kubectl rollout undo` replaces a Deployment's annotations
+/// with those of an old ReplicaSet, and must not bring back a declaration that was withdrawn.
+fn mirror_declaration(deployment: &DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) {
+    let declared = typed::annotation(&deployment.object.metadata, STATELESS);
+    for set in sets.all_mut() {
+        if let Some(value) = declared {
+            set.set_annotation(STATELESS, value);
+        } else if typed::annotation(&set.object.metadata, STATELESS).is_some() {
+            typed::remove_annotation(&mut set.object.edit().metadata, STATELESS);
         }
     }
 }
