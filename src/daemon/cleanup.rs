@@ -14,6 +14,8 @@ use crate::error::{DataDirError, ErrorContextExt, Result};
 
 /// Directories that hold private keys. They are removed first, and also where they are symbolic links.
 const KEY_DIRECTORIES: [&str; 3] = ["pki", "kubelet", "proxy"];
+/// Path of the socket in the data directory through which `pod_stop` reaches the daemon.
+pub(crate) const STOP_SOCKET: &str = "kubelet/stop.sock";
 /// The files that hactl creates in the key directories. If such a directory is a symbolic link, only these files are
 /// removed from its target.
 const KEY_FILES: [&str; 26] = [
@@ -35,7 +37,7 @@ const KEY_FILES: [&str; 26] = [
     "kubelet/key",
     "kubelet/saved",
     "kubelet/saved.damaged",
-    crate::pod_stop::SOCKET,
+    STOP_SOCKET,
     "proxy/key",
     "proxy/feed",
     crate::node_report::FILE,

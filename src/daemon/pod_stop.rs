@@ -21,12 +21,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
+use crate::cleanup::STOP_SOCKET;
 use crate::error::{Error, ErrorContextExt, Result};
 use crate::installation::{Installation, InstalledNodeConfig};
 use crate::lock;
 
-/// Path of the socket in the data directory.
-pub(crate) const SOCKET: &str = "kubelet/stop.sock";
 const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for one request. The pods would run again if requests paused for twice as long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,12 +37,12 @@ struct SocketDir(File);
 
 impl SocketDir {
     fn open(data_dir: &Path) -> io::Result<Self> {
-        File::open(data_dir.join(SOCKET).with_file_name("")).map(Self)
+        File::open(data_dir.join(STOP_SOCKET).with_file_name("")).map(Self)
     }
 
     /// Returns a path that is valid as long as this value exists.
     fn socket(&self) -> PathBuf {
-        let name = Path::new(SOCKET).file_name().unwrap_or_default();
+        let name = Path::new(STOP_SOCKET).file_name().unwrap_or_default();
         Path::new("/proc/self/fd").join(self.0.as_raw_fd().to_string()).join(name)
     }
 }
