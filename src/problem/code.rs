@@ -341,7 +341,7 @@ codes! {
         ///
         /// When the machine is back, remove the taint with the printed command.
         NodeOutOfService: Degraded,
-        /// Stateful pods wait for a failed node.
+        /// Pods wait for a failed node.
         ///
         /// Bringing the node back is always safe. Otherwise it depends on the pod:
         ///
@@ -349,6 +349,8 @@ codes! {
         /// - A pod that belongs to a StatefulSet, has a ReadWriteOnce claim, or is `Terminating` and holds up a
         ///   `Recreate` rollout or a Job needs the out-of-service taint. **Set it only if the machine is really off**,
         ///   or two pods may write the same data.
+        /// - A single replica, or a pod with data in an `emptyDir`, is replaced after 6 minutes, and then starts empty. If it
+        ///   keeps no state, [declare that](../failover.md#declare-a-workload-stateless), and it gets a stand-in at once.
         /// - A pod with a local volume moves only if you **give up its data**.
         FailoverBlocked: Degraded,
         /// The replacement of a failed node's pod is rejected, or fits on no node, so a replica is missing.

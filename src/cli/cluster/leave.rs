@@ -37,13 +37,13 @@ const UNCHANGED: &str = "nothing was changed";
 /// The outcome of a failure after that.
 const PODS_RESUME: &str = "hactl starts the stopped pods again, and nothing was removed from this machine";
 
-/// Stop this machine's pods, remove it from its cluster and delete its keys; volume data is kept
+/// Stop this machine's pods, remove it from its cluster and delete its keys; PersistentVolumes are kept, emptyDirs are not
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  # Leave the cluster and keep the data of volumes
+  # Leave the cluster and keep the data of PersistentVolumes
   sudo hactl cluster leave
 
-  # Also delete the data of volumes
+  # Also delete that data
   sudo hactl cluster leave --delete-volumes")]
 pub struct ClusterLeaveArgs {
     /// Leave even if the cluster or Docker is unreachable, and kill pods that hactl cannot stop; volume data is still

@@ -282,6 +282,17 @@ fn an_undeclared_pod_waits_and_the_advised_annotation_starts_its_stand_in() {
 }
 
 #[test]
+fn the_advice_for_a_pod_with_data_says_that_the_data_would_be_lost() {
+    let spec = pod("", empty_dir("/data"))["spec"].take();
+    let mut cluster = Cluster::undeclared(DEPLOYMENTS, with(deployment("web", 1), "spec.template.spec", spec));
+    cluster.fail();
+    let why = cluster.explain_original();
+    assert!(why.contains("starts without that data") && why.contains("give up its local data"), "{why}");
+    let remedy = outage::problems(&cluster.world.state).remove(0).consequences.remove(0).remedy;
+    assert!(remedy.starts_with("Bring the machine back") && remedy.contains("Only if it is a cache"), "{remedy}");
+}
+
+#[test]
 fn an_autoscaler_that_may_add_a_replica_allows_an_overlap() {
     for (kind, name, max, expected) in [
         ("Deployment", "web", 2, "lost"),
@@ -769,7 +780,7 @@ fn the_explanation_of_a_lost_pod_names_its_stand_in_and_says_when_the_pod_stays(
     let cluster = Cluster::with_stand_in(json!({}));
     let why = cluster.explain_original();
     assert!(why.contains(&format!("{} is Ready on node node-2", cluster.replacement().name)), "{why}");
-    assert!(why.contains("returns in time and is steady"), "{why}");
+    assert!(why.contains("returns in time and does not keep failing"), "{why}");
     let time = cluster.world.now + Duration::from_secs(345 - 6);
     assert!(why.contains(&format!("Otherwise it is evicted at about {time}")), "{why}");
 }

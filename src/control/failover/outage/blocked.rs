@@ -1,7 +1,7 @@
 //! Finds, for `hactl cluster status`, the failovers that cannot finish: halted evictions, pods that get no stand-in,
 //! and replacements that are rejected or fit on no node. `outage` describes the stateful pods.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Pod;
 use objects::kinds::Role;
@@ -11,7 +11,8 @@ use state::resource::{NODES, PODS};
 use state::{Key, State};
 
 use crate::failover::gate::{self, Failures, Refusal};
-use crate::failover::replica::{self, IF_STATELESS, OverlapError};
+use crate::failover::health::taints::OUT_OF_SERVICE;
+use crate::failover::replica::{self, OverlapError};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, event, json, query, record};
 
@@ -69,33 +70,41 @@ fn kept_pods(state: &State) -> Vec<(&str, Problem)> {
     problems
 }
 
-/// Returns the problem of a failed node's pods that are down, and would get stand-ins if their owners allowed it.
-pub(super) fn undeclared_pods(state: &State, node: &str) -> Option<Problem> {
-    let mut pods = Vec::new();
-    let mut commands = BTreeSet::new();
+/// Returns the problems of a failed node's pods that are down, and would get stand-ins if their owners allowed it: one
+/// for the pods without local data, and one for the others.
+pub(super) fn undeclared_pods(state: &State, node: &str) -> Vec<Problem> {
+    let mut groups = BTreeMap::<bool, (Vec<String>, BTreeSet<String>)>::new();
     for key in state.on_node(node) {
         let Some(pod) = state.get(key) else { continue };
         let header = PodHeader::new(pod);
         if !header.is_active() || header.is_ready() || header.is_awaited() {
             continue;
         }
-        if let Err(OverlapError::Undeclared { command, .. }) = replica::check_overlap(state, key, pod) {
+        if let Err(OverlapError::Undeclared { data, command }) = replica::check_overlap(state, key, pod) {
+            let (pods, commands) = groups.entry(data.is_some()).or_default();
             pods.push(format!("{}/{}", key.namespace, key.name));
             commands.insert(format!("`{command}`"));
         }
     }
 
-    let subject = match pods.as_slice() {
-        [] => return None,
-        [pod] => format!("pod {pod} gets no stand-in, and waits"),
-        _ => format!("pods {} get no stand-ins, and wait", name_some(&pods)),
-    };
-    let remedy = format!(
-        "{IF_STATELESS}, run {}. Otherwise a pod is replaced after its eviction, or when the machine is known to be off",
-        name_some(&Vec::from_iter(commands))
-    );
-    let problem = Problem::new(Code::FailoverBlocked, format!("{subject} for node {node}"), remedy);
-    Some(problem.about(Subject::node(node)))
+    let mut problems = Vec::new();
+    for (has_data, (pods, commands)) in groups {
+        let subject = match pods.as_slice() {
+            [pod] => format!("pod {pod} gets no stand-in, and waits"),
+            _ => format!("pods {} get no stand-ins, and wait", name_some(&pods)),
+        };
+        let first =
+            if has_data { "Bring the machine back before the eviction, which deletes the local data. " } else { "" };
+        let remedy = format!(
+            "{first}{}, run {}. Otherwise the pod is replaced after its eviction. Only if the machine is really off, \
+             `kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` evicts it now",
+            replica::declaration_condition(has_data),
+            name_some(&Vec::from_iter(commands))
+        );
+        let problem = Problem::new(Code::FailoverBlocked, format!("{subject} for node {node}"), remedy);
+        problems.push(problem.about(Subject::node(node)));
+    }
+    problems
 }
 
 fn name_some(names: &[String]) -> String {

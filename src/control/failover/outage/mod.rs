@@ -483,7 +483,9 @@ fn blocked_failovers(state: &State) -> BTreeMap<&str, Vec<Problem>> {
     let pending = Vec::from_iter(pending.take(MAX_PENDING_PODS));
     for (node, outage) in failed.into_iter().take(MAX_NODES) {
         let mut problems = waiting_pods(state, node, outage, &pending);
-        problems.extend(blocked::undeclared_pods(state, node));
+        if outage == OutageState::Unreachable {
+            problems.extend(blocked::undeclared_pods(state, node));
+        }
         blocked.insert(node, problems);
     }
     for (node, problem) in blocked::halted_evictions(state).into_iter().chain(blocked::blocked_replacements(state)) {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use state::{Key, Record, State};
 
-use crate::cluster_settings;
 use crate::failover::clock::Clock;
 use crate::failover::outage;
 use crate::failover::replica::facts::{self, TaintedNode, TaintedPod};
@@ -17,6 +16,7 @@ use crate::failover::timing::Timing;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
 use crate::timers::monotonic::Timers;
+use crate::{cluster_settings, storage};
 
 /// Returns sentences, without the last full stop, about the pod's stand-in or eviction. `None` if the pod has ended,
 /// or may get a stand-in and needs none yet. `now_ms` is Unix time.
@@ -43,7 +43,7 @@ fn describe_stand_in(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Str
         Some((key, _)) => format!("Its stand-in {} is not Ready yet", key.name),
         None => "It gets a stand-in".to_owned(),
     };
-    let outlook = format!("{stand_in}. The pod stays if its node returns in time and is steady");
+    let outlook = format!("{stand_in}. The pod stays if its node returns in time and does not keep failing");
 
     let deadline = eviction(state, key, pod, now_ms).and_then(Result::ok);
     match deadline.and_then(describe_deadline) {
@@ -64,9 +64,11 @@ fn describe_eviction(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Opt
     if query::controller_of(pod).is_none() {
         return Some(format!("It is evicted {when}, and nothing replaces it: create it under another name"));
     }
+    let has_data = storage::local_data(state, key, pod).is_ok_and(|data| !data.is_empty());
+    let loss = if has_data { " and give up its local data" } else { "" };
     Some(format!(
-        "It is evicted {when}. To do that now, although it may still run there, use `kubectl delete pod {} -n {} \
-         --wait=false`",
+        "It is evicted {when}. To replace it now{loss}, although it may still run there, use `kubectl delete pod {} -n \
+         {} --wait=false`",
         key.name, key.namespace
     ))
 }

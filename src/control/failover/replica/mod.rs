@@ -31,8 +31,8 @@ use state::{Key, Record, State};
 
 pub(crate) use self::mark::set_mark;
 pub use self::mark::{Mark, mark, unmark};
-pub(crate) use self::overlap::is_new_declaration;
-pub use self::overlap::{IF_STATELESS, OverlapError, can_overlap, check_overlap};
+pub use self::overlap::{OverlapError, can_overlap, check_overlap};
+pub(crate) use self::overlap::{declaration_condition, is_new_declaration};
 use self::survivor::Survivor;
 use crate::ReconcileContext;
 use crate::failover::clock::Clock;

@@ -81,8 +81,15 @@ impl From<DecodeError> for OverlapError {
     }
 }
 
-/// What the owner of a pod promises with [`STATELESS`], as the start of a sentence that goes on with the command.
-pub const IF_STATELESS: &str = "If two copies may run at once, and either may be deleted with what it has written";
+/// Returns the condition under which a pod may be declared stateless, as the start of a sentence that goes on with the
+/// command. It is stricter for a pod that is known to have local data.
+pub(crate) fn declaration_condition(has_data: bool) -> &'static str {
+    if has_data {
+        "Any replacement starts without that data. Only if it is a cache, which a second copy may lack and lose"
+    } else {
+        "If two copies may run at once, and either may be deleted with what it has written"
+    }
+}
 
 impl OverlapError {
     /// Returns sentences, without the last full stop, that say why the pod gets no stand-in, and how to opt in.
@@ -95,9 +102,11 @@ impl OverlapError {
     }
 
     /// Returns a sentence, without its full stop, that says how the owner can allow the overlap.
-    pub(crate) fn remedy(&self) -> Option<String> {
+    fn remedy(&self) -> Option<String> {
         match self {
-            Self::Undeclared { command, .. } => Some(format!("{IF_STATELESS}, run `{command}`")),
+            Self::Undeclared { data, command } => {
+                Some(format!("{}, run `{command}`", declaration_condition(data.is_some())))
+            }
             Self::LastingData(data) => {
                 let annotation = data.opt_out()?;
                 Some(format!(
