@@ -62,6 +62,9 @@ async function endpointNodes(namespace) {
 
 scenario("what-if predicts what happens when a node dies", async (t, open) => {
   const namespace = await cluster.createNamespace(t, "what-if");
+  // A single replica gets a stand-in only if it is declared stateless.
+  const annotations = { "hactl.io/stateless": "true" };
+  await cluster.patch(`/api/v1/namespaces/${namespace}`, { metadata: { annotations } });
   const pods = await deploy(t, namespace);
   const before = Object.fromEntries(Object.entries(APPS).map(([name, { node }]) => [name, [node]]));
   await eventually(async () => assert.deepEqual(await endpointNodes(namespace), before));
