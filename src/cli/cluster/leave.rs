@@ -37,7 +37,7 @@ const UNCHANGED: &str = "nothing was changed";
 /// The outcome of a failure after that.
 const PODS_RESUME: &str = "hactl starts the stopped pods again, and nothing was removed from this machine";
 
-/// Stop this machine's pods, remove it from its cluster and delete its keys; PersistentVolumes are kept, emptyDirs are not
+/// Stop this machine's pods, remove it from its cluster and delete its keys; only PersistentVolumes are kept
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Leave the cluster and keep the data of PersistentVolumes

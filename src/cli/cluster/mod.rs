@@ -62,7 +62,7 @@ pub enum ClusterCommand {
     #[command(subcommand)]
     Certs(security::certs::CertsCommand),
     RotateCredentials(security::rotate_credentials::RotateCredentialsArgs),
-    /// Stop this machine's pods, remove it from its cluster and delete its keys; volume data is kept
+    /// Stop this machine's pods, remove it from its cluster and delete its keys; only PersistentVolumes are kept
     Leave(leave::ClusterLeaveArgs),
 }
 
