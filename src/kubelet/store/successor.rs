@@ -79,7 +79,8 @@ mod tests {
 
     /// Returns an object whose UID is its name.
     fn object(resource: &str, namespace: &str, name: &str, json: Value) -> CachedObject {
-        let (resource, namespace) = (resource.into(), namespace.into());
+        let resource = resource.into();
+        let namespace = namespace.into();
         let json = (&json).into();
         CachedObject { resource, namespace, name: name.into(), uid: name.into(), revision: 1, json, node_fit: None }
     }

@@ -115,7 +115,8 @@ fn pod(namespace: &str, name: &str, phase: &str) -> Value {
 
 /// Returns a stray pod that writes to the claim `data`.
 pub(crate) fn stray(namespace: &str, name: &str) -> pb::StrayPod {
-    let (namespace, name) = (namespace.into(), name.into());
+    let namespace = namespace.into();
+    let name = name.into();
     pb::StrayPod { namespace, name, uid: "stray".into(), writes_shared_storage: true, claims: vec!["data".into()] }
 }
 
