@@ -1,7 +1,7 @@
 //! Tests that a hundred concurrent streams through all masters, closed from either side, leak no resources.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, AttachParams, AttachedProcess, Portforwarder};
@@ -196,20 +196,37 @@ fn resource_counts(local: &LocalTestCluster, kubectl: &KubectlWithContext<'_>) -
             metric(&page, "hactl_bound_used{setting=\"api-streaming-sessions\"}"),
         );
         counts.insert(format!("tasks of {master}"), metric(&page, "hactl_tasks"));
-        counts.insert(format!("descriptors of {master}"), descriptors(local.dir(), &master));
+        counts.insert(format!("descriptors of {master}"), descriptors(local, &master));
     }
     let page = kubectl.ok(&["get", "--raw", "/api/v1/nodes/node-1/proxy/metrics"]);
     counts.insert("streams of the node".to_owned(), metric(&page, "hactl_kubelet_streams"));
     counts.insert("tasks of the node".to_owned(), metric(&page, "hactl_tasks"));
-    counts.insert("descriptors of the node".to_owned(), descriptors(local.dir(), "node-1"));
+    counts.insert("descriptors of the node".to_owned(), descriptors(local, "node-1"));
     counts
 }
 
-/// Returns the number of sockets and pipes that one process of the cluster has open.
-fn descriptors(dir: &Path, name: &str) -> usize {
-    let process = std::fs::read(dir.join(name).join("process.json")).expect("it was started");
+/// Returns the number of sockets and pipes that one process of the cluster has open, without the connections between
+/// masters. Raft opens one at any time, such as when a busy leader is late, and keeps it. A relayed stream has a task.
+fn descriptors(local: &LocalTestCluster, name: &str) -> usize {
+    let process = std::fs::read(local.dir().join(name).join("process.json")).expect("it was started");
     let process: serde_json::Value = serde_json::from_slice(&process).expect("JSON");
-    let open = std::fs::read_dir(format!("/proc/{}/fd", process["pid"])).expect("it runs").flatten();
-    let links = open.filter_map(|entry| std::fs::read_link(entry.path()).ok());
-    links.filter(|link| ["socket:", "pipe:"].iter().any(|kind| link.to_string_lossy().starts_with(kind))).count()
+    let process = PathBuf::from(format!("/proc/{}", process["pid"]));
+    let open = std::fs::read_dir(process.join("fd")).expect("it runs").flatten();
+    let links = Vec::from_iter(open.filter_map(|entry| std::fs::read_link(entry.path()).ok()));
+
+    let between_masters = peer_sockets(local, &process);
+    let links = links.iter().map(|link| link.to_string_lossy()).filter(|link| !between_masters.contains(&**link));
+    links.filter(|link| ["socket:", "pipe:"].iter().any(|kind| link.starts_with(kind))).count()
+}
+
+/// Returns the sockets that have a master's peer port at either end, as the links in `/proc/PID/fd` name them.
+fn peer_sockets(local: &LocalTestCluster, process: &Path) -> BTreeSet<String> {
+    let plan = local.plan();
+    let masters = plan["masters"].as_array().expect("masters").iter();
+    let ports = Vec::from_iter(masters.map(|master| format!(":{:04X}", master["peer"].as_u64().expect("a port"))));
+
+    let table = std::fs::read_to_string(process.join("net/tcp")).expect("it runs");
+    let rows = table.lines().map(|row| Vec::from_iter(row.split_whitespace()));
+    let rows = rows.filter(|row| ports.iter().any(|port| row[1].ends_with(port) || row[2].ends_with(port)));
+    rows.map(|row| format!("socket:[{}]", row[9])).collect()
 }
