@@ -36,7 +36,7 @@ use crate::client::planned_stop::PlannedStop;
 use crate::config::NodePolicy;
 use crate::eviction;
 use crate::eviction::limits::StorageLimitEnforcer;
-use crate::runtime::RuntimeContainerState;
+use crate::runtime::{RuntimeContainerState, label};
 use crate::spec::roles;
 use crate::store::pod_failure::PodFailure;
 use crate::store::successor;
@@ -76,8 +76,7 @@ pub(crate) async fn serve_planned_stops(planned: &PlannedStop, storage: &Storage
 
         tracing::warn!("stopping pods for a planned reboot");
         let stop = async {
-            stop_pods(storage).await;
-            tokio::time::sleep(STATUS_FLUSH_DELAY).await;
+            with_latecomers(storage, || stop_pods(storage)).await;
             planned.set_stopped(true);
             std::future::pending().await
         };
@@ -119,12 +118,33 @@ pub async fn run(
         let grace = policy.borrow().shutdown_grace.min(limit.unwrap_or(Duration::MAX));
         tracing::warn!(?grace, "the machine is shutting down; terminating pods");
         shutting_down.send_replace(true);
-        terminate_pods(&storage, Instant::now() + grace, may_return).await;
-        tokio::time::sleep(STATUS_FLUSH_DELAY).await;
+        let deadline = Instant::now() + grace;
+        with_latecomers(&storage, || terminate_pods(&storage, deadline, may_return)).await;
         drop(inhibitor);
         while tokio::time::timeout(SHUTDOWN_CANCEL_TIMEOUT, interrupted.notified()).await.is_ok() {}
         shutting_down.send_replace(false);
     }
+}
+
+/// Calls `stop`, and lets the last statuses reach the masters. Repeats both once if a pod runs then, because its
+/// assignment or the start of its container was under way.
+async fn with_latecomers<F: Future<Output = ()>>(storage: &StorageLimitEnforcer, stop: impl Fn() -> F) {
+    stop().await;
+    tokio::time::sleep(STATUS_FLUSH_DELAY).await;
+    if runs_pod(storage).await {
+        stop().await;
+        tokio::time::sleep(STATUS_FLUSH_DELAY).await;
+    }
+}
+
+/// Returns whether a container of an assigned pod runs. It is false if the container runtime does not answer soon.
+async fn runs_pod(storage: &StorageLimitEnforcer) -> bool {
+    let assigned = BTreeSet::from_iter(storage.store.objects_of("pods").into_iter().map(|object| object.uid));
+    let Ok(Ok(containers)) = tokio::time::timeout(KILL_DELAY, storage.runtime.list_containers(None)).await else {
+        tracing::warn!("failed to check whether all pods have stopped for the shutdown");
+        return false;
+    };
+    containers.iter().any(|one| eviction::is_running_app(one) && assigned.contains(one.label(label::POD_UID)))
 }
 
 /// What a shutdown needs to know about a pod.

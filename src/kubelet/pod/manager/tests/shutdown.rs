@@ -200,3 +200,26 @@ async fn a_planned_stop_keeps_a_pod_through_the_shutdown_and_ends_without_reques
         node.stop().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_arrives_while_the_others_stop_is_stopped_too() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let storage = node.parts.storage.clone();
+    let planned = PlannedStop::default();
+    let leader = async {
+        planned.request();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        node.assign(true, &[("pods", &pod("late", sample()))]).await;
+        node.ready("late").await;
+        request_until_stopped(&planned).await;
+    };
+    tokio::select! {
+        biased;
+        never = serve_planned_stops(&planned, &storage) => match never {},
+        () = leader => {}
+    }
+
+    assert!(!runtime.list_containers(None).await.expect("a list").iter().any(crate::eviction::is_running_app));
+    node.stop().await;
+}
