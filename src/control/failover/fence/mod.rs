@@ -30,8 +30,8 @@
 //!
 //! - the operator's declaration is wrong, or a CSIDriver declares a fence that it lacks;
 //! - the guard and the kubelet both hang or die while the pod runs on, or a pause of the machine stops its boot clock;
-//! - the pod is in no row of the table. An ordinary replica runs beside its stand-in, and a Job's pod beside the
-//!   replacement that follows its eviction, also on a ReadWriteMany volume.
+//! - the pod is in no row of the table. It can run beside the replacement that follows its eviction, as in Kubernetes,
+//!   also on a ReadWriteMany volume.
 
 mod io;
 pub mod lease;

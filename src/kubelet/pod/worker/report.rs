@@ -24,7 +24,11 @@ impl PodWorker {
         if steps.reports_status
             && let Some(pod) = &observed.pod
         {
-            self.report_status(observed, observed.now).await;
+            // The masters did not order this stop. After a restore they may bind the same pod here again, and would
+            // then take the end of its containers for its own.
+            if observed.is_assigned {
+                self.report_status(observed, observed.now).await;
+            }
             // The proxy serves the host ports only while the sandbox runs.
             self.context.proxy.announce(pod, &self.facts.checkpoint);
         }

@@ -199,6 +199,26 @@ async fn after_a_restore_a_node_reports_a_lost_writer_until_it_has_stopped() {
     node.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_a_restore_has_unbound_reports_no_end_and_runs_when_it_is_bound_again() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let web = || [assigned("pods", 1, &pod("web", sample()))];
+    node.assign_in(1, web()).await;
+    node.ready("web").await;
+
+    node.assign_in(2, []).await;
+    settle().await;
+    assert!(running_uids(&runtime).is_empty());
+    node.assign_in(2, web()).await;
+    node.status("web", "a ready pod", |status| {
+        assert!(status["phase"] == "Pending" || status["phase"] == "Running", "{status}");
+        condition(status, "Ready") == "True"
+    })
+    .await;
+    node.stop().await;
+}
+
 #[tokio::test]
 async fn a_hold_delays_the_start_of_a_writer_and_stops_none() {
     for kind in ["ReplicaSet", "StatefulSet"] {
