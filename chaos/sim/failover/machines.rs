@@ -196,12 +196,18 @@ impl SimMachines {
             self.cluster.announce_shutdown(node);
             let deadline = Instant::now() + NodePolicy::default().shutdown_grace;
             let has_pods = || self.cluster.nodes.running_on(node).iter().any(|container| !container.is_sandbox());
-            while has_pods() && Instant::now() < deadline {
-                sleep(POLL_INTERVAL).await;
-                // The kubelet may have been restarting.
-                self.cluster.announce_shutdown(node);
+            // The kubelet holds its inhibitor lock for a pod that has started meanwhile, too.
+            loop {
+                while has_pods() && Instant::now() < deadline {
+                    sleep(POLL_INTERVAL).await;
+                    // The kubelet may have been restarting.
+                    self.cluster.announce_shutdown(node);
+                }
+                sleep(STATUS_FLUSH_DELAY).await;
+                if !has_pods() || Instant::now() >= deadline {
+                    break;
+                }
             }
-            sleep(STATUS_FLUSH_DELAY).await;
         }
         if let Some(member) = self.member(machine) {
             self.cluster.stop(member).await;
