@@ -15,7 +15,7 @@
 //! 2. The rules that admission and the planners share, such as [`node`], [`network`], [`storage`] and [`auth`].
 //! 3. [`failover`]: when a machine counts as failed, and when its pods may be replaced or stopped.
 //! 4. [`admission`], the write path. It calls the [`Services`] of a master, and knows no controller.
-//! 5. The planners: [`scheduler`], [`maintenance`], [`autoscaler`], [`controllers`] and [`cloud`].
+//! 5. The planners: [`scheduler`], [`maintenance`], [`autoscaler`], [`controllers`], [`cloud`] and [`recovery`].
 //! 6. What checks and explains them: [`invariants`], [`diagnosis`] and [`what_if`].
 //!
 //! **Invariant:** a controller's plan depends only on the state and its context. It stores whatever it must remember in
@@ -54,6 +54,7 @@ pub mod node;
 pub mod object;
 mod pod_security;
 mod reconcile;
+pub mod recovery;
 pub mod registry;
 pub mod scheduler;
 pub mod storage;

@@ -371,7 +371,7 @@ codes! {
         QuorumAtRisk: Degraded,
         /// An even number of voting masters tolerates no more failures than one master less would.
         ///
-        /// Join another, or remove a lost one with `sudo hactl cluster remove NAME`.
+        /// Join another, or give up a lost one with `sudo hactl cluster give-up NAME`.
         EvenMasterCount: Warning,
         /// Another master rejects the one that you asked, so this status may not describe the cluster.
         ///
@@ -710,8 +710,14 @@ codes! {
         PIDPressure: Degraded,
         /// The data of a local volume is missing, so its pod does not start.
         ///
-        /// Mount its disk or restore the data. You can also [accept an empty volume](storage.md#missing-data).
+        /// Mount its disk or restore the data. If it is gone, `sudo hactl cluster give-up NODE` lets the
+        /// [volume start empty](storage.md#missing-data).
         VolumeDataMissing: Degraded,
+        /// A node has the folder of a local volume that no PersistentVolume owns.
+        ///
+        /// A restore has lost its claim, or the machine was given up and has returned.
+        /// [Copy the data into a new claim](storage.md#data-without-a-claim), or delete the folder.
+        VolumeWithoutClaim: Notice,
         /// The server, the disk or the CSI driver of a volume does not respond.
         ///
         /// Repair it or the network to it. `sudo dmesg` on the node and the driver's log may name the cause. Deleting

@@ -73,7 +73,8 @@ pub struct Observations {
 }
 
 /// Returns an entry for each workload, pod without a workload, Ingress, Gateway, route, Service, claim and autoscaler
-/// that is not being deleted, the most severe first. `now_ms` is Unix time.
+/// that is not being deleted, and for each deleted claim that a pod still uses, the most severe first.
+/// `now_ms` is Unix time.
 /// Pods and Jobs that failed long ago have none.
 ///
 /// The cost is proportional to the size of the cluster.
@@ -88,6 +89,12 @@ pub fn diagnose(state: &State, observations: &Observations, now_ms: i64) -> Vec<
         let mut entry = cluster.budget.entry(key, claim.body.len(), diagnose);
         entry.covered_by = workloads.blocking_claims.contains(key).then_some("pods");
         entries.push(entry);
+    }
+
+    for (key, claim) in state.list(CLAIMS, None).filter(|(key, claim)| deleted_claim_user(state, key, claim).is_some())
+    {
+        let diagnose = || Entry::new(key, "Terminating", deletion_cause(&cluster, key, claim));
+        entries.push(cluster.budget.entry(key, claim.body.len(), diagnose));
     }
 
     for (key, autoscaler) in cluster.list(AUTOSCALERS) {
@@ -133,11 +140,34 @@ fn deletion_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<C
         return None;
     }
 
+    if let Some(pod) = deleted_claim_user(cluster.state, key, stored) {
+        let message = format!(
+            "Claim {} is deleted, but pod {}/{} still uses it. The claim ends with that pod, and its data with it",
+            key.name, pod.namespace, pod.name
+        );
+        let remedy = format!(
+            "To keep the data, set the reclaim policy of PersistentVolume {} to Retain first. Then run `hactl delete {}`",
+            ClaimHeader::new(stored).volume_name(),
+            kinds::arguments(pod)
+        );
+        let cause = Cause::new(Code::StuckTerminating, message, remedy).about(key);
+        return Some(cause.with_severity(Warning).since_ms(deletion_ms.min(cluster.now_ms)));
+    }
+
     let remedy =
         format!("Find what holds it in the finalizers and Events of `hactl describe {}`", kinds::arguments(key));
     let cause = Cause::new(Code::StuckTerminating, format!("The deleted {} has not ended", subject_of(key)), remedy);
     let is_stuck = cluster.elapsed_ms(deletion_ms) > pods::SLOW_MS;
     Some(cause.with_severity(if is_stuck { Warning } else { Notice }).since_ms(deletion_ms.min(cluster.now_ms)))
+}
+
+/// Returns a pod that holds a deleted claim, and is not being deleted itself.
+fn deleted_claim_user<'a>(state: &'a State, key: &'a Key, claim: &Record) -> Option<&'a Key> {
+    if state::Resource::of(key) != CLAIMS || claim.header.deletion_ms == 0 {
+        return None;
+    }
+    let mut users = crate::storage::pods_using(state, key);
+    users.find(|(_, pod)| pod.header.deletion_ms == 0).map(|(pod, _)| pod)
 }
 
 /// The state at one time, with an index of its Events.

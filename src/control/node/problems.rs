@@ -6,10 +6,11 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use objects::typed::{self, items, text};
 use problem::node::{ANNOTATION, CLIENT_PREFIX, CONDITIONS, MAX_ANNOTATION_BYTES};
 use problem::{Code, Problem, Severity, Subject};
-use state::State;
+use state::{Key, Record, State};
 
 use crate::object::conditions::{Condition as _, ConditionStatus};
-use crate::object::header::PodHeader;
+use crate::object::header::{ClaimHeader, PodHeader};
+use crate::object::record;
 
 /// Maximum number of problems of one node.
 const MAX_PROBLEMS: usize = 32;
@@ -29,6 +30,15 @@ pub fn reported(name: &str, node: &Node) -> Vec<Problem> {
         problems.extend(from_condition(name, condition).filter(is_new));
     }
     problems.into_iter().take(MAX_PROBLEMS).map(|problem| restrict(problem, name)).collect()
+}
+
+/// Returns whether the node `name` reports that the data of a claim's volume is missing.
+pub(crate) fn misses_data(state: &State, name: &str, claim: &Record) -> bool {
+    let Some(node) = state.get(&Key::node(name)).and_then(|node| record::decode_or_skip(node)) else { return false };
+    let volume = ClaimHeader::new(claim).volume_name();
+    let names_volume = |problem: &Problem| problem.message.split([' ', ',']).any(|word| word == volume);
+    !volume.is_empty()
+        && reported(name, &node).iter().any(|one| one.code == Code::VolumeDataMissing && names_volume(one))
 }
 
 /// Adds the pod's name to a report that one of the node's addresses fills the connection table. The proxy, which finds

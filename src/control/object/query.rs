@@ -6,6 +6,13 @@ use std::sync::Arc;
 use objects::selector::LabelSelector;
 use state::{ChangeEvent, CompactedError, Key, Record, Resource, Revision, State, StringMap, WatchTopic};
 
+/// Returns whether a pod's status shows a running container.
+pub fn runs_container(pod: &k8s_openapi::api::core::v1::Pod) -> bool {
+    let Some(status) = &pod.status else { return false };
+    let mut containers = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    containers.any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
+}
+
 /// Iterates over all API objects of all kinds, in key order.
 pub fn all_objects(state: &State) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
     state.iter().filter(|(key, _)| !objects::is_internal_group(&key.group))

@@ -43,6 +43,9 @@ pub(crate) const STORAGE: &str = "storage";
 /// The well-known Node label for the host name.
 pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
 
+/// The annotation with the name of the provisioner that has created a volume.
+pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+
 /// Returns the storage key of a PersistentVolumeClaim.
 pub fn claim_key(namespace: &str, name: &str) -> Key {
     CLAIMS.key(namespace, name)
@@ -216,11 +219,20 @@ pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
 
 /// Returns whether a claim is bound to a volume that only the named node can access.
 fn is_on_node(state: &State, claim: &Key, node: &str) -> bool {
-    let volume_key = state.get(claim).and_then(|claim| volume_of(claim));
-    let Some(volume) = volume_key.and_then(|key| state.get(&key)) else { return false };
-    let hostname = state.get(&Key::node(node)).and_then(|node| node.header.labels.get(HOSTNAME)).unwrap_or(node);
     // A volume that cannot be read may be local, and an eviction cannot be undone.
-    record::decode_or_skip(volume).is_none_or(|volume| local_data::is_on_node(&volume, node, hostname))
+    check_on_node(state, claim, node).unwrap_or(true)
+}
+
+/// Like [`is_on_node`], but false for a volume that cannot be read.
+pub(crate) fn is_known_on_node(state: &State, claim: &Key, node: &str) -> bool {
+    check_on_node(state, claim, node).unwrap_or(false)
+}
+
+fn check_on_node(state: &State, claim: &Key, node: &str) -> Option<bool> {
+    let volume_key = state.get(claim).and_then(|claim| volume_of(claim));
+    let Some(volume) = volume_key.and_then(|key| state.get(&key)) else { return Some(false) };
+    let hostname = state.get(&Key::node(node)).and_then(|node| node.header.labels.get(HOSTNAME)).unwrap_or(node);
+    record::decode_or_skip(volume).map(|volume| local_data::is_on_node(&volume, node, hostname))
 }
 
 /// Returns whether a node can discard pending NFS writes, or `None` without a readable report. Parses the Node.

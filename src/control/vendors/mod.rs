@@ -2,6 +2,7 @@
 //! questions below without knowing who answers.
 
 pub(crate) mod longhorn;
+mod patroni;
 pub(crate) mod rook;
 
 use std::time::Duration;
@@ -31,6 +32,11 @@ pub(crate) fn rebuilding(state: &State) -> Option<String> {
 /// other node will see, or `None` if the driver is not known to do that. A fencing lease must end sooner.
 pub(crate) fn write_alone_after(state: &State, driver: &str) -> Option<Duration> {
     if driver == longhorn::DRIVER { Some(longhorn::replica_timeout(state)) } else { None }
+}
+
+/// Returns whether an Endpoints object or a ConfigMap holds the state of an application's election.
+pub(crate) fn is_lock(object: &Value) -> bool {
+    patroni::is_lock(object)
 }
 
 /// Returns the warning for a Deployment that installs software in a way that does not work on hactl.

@@ -11,6 +11,8 @@
 //!
 //! **Invariant:** a claim is Bound only to a volume whose `claimRef` has its UID, and one atomic write changes both.
 
+use std::sync::Arc;
+
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeStatus,
 };
@@ -22,6 +24,7 @@ use state::{ChangeEvent, Key, Record, Resource, State};
 
 use super::provision;
 use crate::controllers::keys_of;
+use crate::node::problems;
 use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
 use crate::object::{query, record, write};
@@ -104,6 +107,11 @@ fn sync_claim(
     if current.header.deletion_ms != 0 && !is_protected(state, key) {
         return Ok(write::remove_finalizer(key, current, storage::CLAIM_PROTECTION, cx));
     }
+    if current.header.deletion_ms != 0
+        && let Some((pod_key, pod)) = stranded_user(state, key, current)
+    {
+        return Ok(write::delete(pod_key, pod, cx));
+    }
     let claim = record::read::<PersistentVolumeClaim>(current)?;
     let volume_key = storage::volume_key(storage::named_volume(&claim));
     let named = match state.get(&volume_key) {
@@ -133,6 +141,15 @@ fn is_protected(state: &State, claim: &Key) -> bool {
     state.pods_with_claim(claim).any(|(_, pod)| {
         let is_shut_down = pod.header.deletion_ms != 0 && !PodHeader::new(pod).may_run();
         !pod.header.node.is_empty() && (!is_shut_down || !storage::is_ephemeral(state, claim, pod))
+    })
+}
+
+/// Returns a pod that waits for the missing data of a deleted claim. It can never start, and would hold the claim for
+/// ever. Its controller replaces it.
+fn stranded_user<'a>(state: &'a State, key: &'a Key, claim: &Record) -> Option<(&'a Key, &'a Arc<Record>)> {
+    storage::pods_using(state, key).find(|(_, pod)| {
+        let is_waiting = PodHeader::new(pod).is_pending() && pod.header.deletion_ms == 0;
+        is_waiting && query::controller_of(pod).is_some() && problems::misses_data(state, &pod.header.node, claim)
     })
 }
 

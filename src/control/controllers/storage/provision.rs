@@ -22,10 +22,9 @@ use crate::admission::WriteAdmissionError;
 use crate::node::placement;
 use crate::object::header::NodeHeader;
 use crate::object::{json, record, write};
-use crate::storage::{self, SELECTED_NODE, STORAGE};
+use crate::storage::{self, PROVISIONED_BY, SELECTED_NODE, STORAGE};
 use crate::{ReconcileContext, WriteBatch};
 
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// StorageClass parameter that says that the driver exposes the same volume on every node.
 const SHARED: &str = "shared";
 

@@ -39,7 +39,7 @@ pub(super) fn halted_evictions(state: &State) -> Vec<(&str, Problem)> {
         }
         Err(Refusal::Unconfirmed | Refusal::OverLimit) => (
             "most nodes are not ready, which suggests a network failure",
-            "Bring them back, or run `kubectl delete node NAME` for each machine that is gone for good",
+            "Bring them back, or run `hactl cluster give-up NAME` for each machine that is gone for good",
         ),
     };
     let Some(&(first, _)) = failures.nodes.first() else { return Vec::new() };

@@ -220,10 +220,9 @@ impl WaitReason {
         match (self, outage) {
             (Self::LocalVolume, OutageState::Unreachable | OutageState::OutOfService) => Some(format!(
                 "A pod with a local volume cannot move: its data is on {node}, and it resumes when that machine \
-                 returns. Only if the machine is gone for good, run `kubectl delete node {node}` and then delete the \
-                 claim: the pod starts empty elsewhere, which gives up that data and cannot be undone. Do not delete \
-                 the claim first: it stays Terminating, and the data is deleted with the pod even if the machine has \
-                 returned"
+                 returns. Only if the machine is gone for good, run `hactl cluster give-up {node}`: the pod starts \
+                 empty elsewhere. Do not delete the claim: its data is then deleted with the pod, even if the machine \
+                 has returned"
             )),
             (Self::FencingLease, OutageState::Unreachable) => Some(
                 "A pod that runs at most once moves by itself when its fencing lease has expired and its volumes \
@@ -648,7 +647,7 @@ mod tests {
         let mut world = cluster("statefulsets", "local-path", 1);
         world.silence("node-1", true);
         let text = why(&world).remove(0);
-        assert!(text.contains("`kubectl delete node node-1` and then delete the claim"), "{text}");
+        assert!(text.contains("`hactl cluster give-up node-1`"), "{text}");
         assert!(text.contains("cannot be undone"), "{text}");
     }
 

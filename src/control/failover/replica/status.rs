@@ -28,7 +28,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, Service};
-use objects::typed::items;
 use state::resource::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
 use state::{Key, Record, Resource, Revision, State};
 
@@ -240,12 +239,7 @@ fn may_await_its_node(pod: &Record, timers: &mut Timers, clock: &mut Clock) -> b
 
 /// Returns how long a kubelet needs to learn of its removal and stop a pod, or `None` if no container of it runs.
 fn time_to_stop(pod: &Record) -> Option<Duration> {
-    let Pod { spec, status, .. } = record::decode_or_skip(pod)?;
-    let status = status?;
-    let mut containers = items(&status.container_statuses).iter().chain(items(&status.init_container_statuses));
-    if !containers.any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some())) {
-        return None;
-    }
-    let grace = Duration::from_secs(spec?.termination_grace_period_seconds?.unsigned_abs());
+    let pod = record::decode_or_skip::<Pod>(pod).filter(query::runs_container)?;
+    let grace = Duration::from_secs(pod.spec?.termination_grace_period_seconds?.unsigned_abs());
     Some(grace.saturating_add(REMOVAL_NOTICE))
 }
