@@ -5,10 +5,6 @@ use anyhow::Result;
 use chaos::run::{RunArgs, SuiteArgs, TourArgs, generated, nemeses, plug, scenarios, stability, trial_sets, workloads};
 use clap::Parser;
 
-/// The allocator of hactl. A simulation spends much of its time on small allocations.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// Run faults and workloads against a real or a simulated cluster
 #[derive(Debug, Parser)]
 enum ChaosCommand {

@@ -162,7 +162,7 @@ fn add_operator(random: &mut SeededRng, plan: &mut Plan) {
         let mut actions = vec![
             Action::Shutdown,
             Action::ForceDelete(application.clone()),
-            Action::Restore { master: master.clone(), application },
+            Action::Restore { master: master.clone(), application, is_snapshot_only: false },
         ];
         // Two masters lose their quorum while one restarts, so hactl refuses that.
         if masters.len() != 2 {
@@ -178,7 +178,7 @@ fn add_operator(random: &mut SeededRng, plan: &mut Plan) {
             actions.extend([true, false].map(|has_masters| Action::Remove { machine: worker.clone(), has_masters }));
         }
 
-        let action = choose(random, &actions);
+        let mut action = choose(random, &actions);
         if action == Action::Reboot {
             // Replicas with data stop together with their machine, which a budget would forbid for good.
             for application in plan.applications.iter_mut().filter(|one| one.storage.has_data() && one.replicas > 1) {
@@ -196,6 +196,9 @@ fn add_operator(random: &mut SeededRng, plan: &mut Plan) {
             Action::Restore { .. } => random.between(5, 75),
             _ => 0,
         };
+        if let Action::Restore { is_snapshot_only, .. } = &mut action {
+            *is_snapshot_only = seconds % 2 == 1;
+        }
         plan.steps.push(Step { at: random.between(0, START_WINDOW_SECONDS), seconds, action });
     }
 }

@@ -146,7 +146,7 @@ fn shared_writer(stop_seconds: u64) -> Application {
 }
 
 fn restore() -> Plan {
-    let restore = Action::Restore { master: "m1".to_owned(), application: "db".to_owned() };
+    let restore = Action::Restore { master: "m1".to_owned(), application: "db".to_owned(), is_snapshot_only: true };
     let steps = vec![
         Step { at: 0, seconds: 20, action: restore },
         Step { at: 55, seconds: 0, action: Action::ForceDelete("db".to_owned()) },
@@ -155,7 +155,7 @@ fn restore() -> Plan {
 }
 
 fn restore_moved() -> Plan {
-    let restore = Action::Restore { master: "m1".to_owned(), application: "db".to_owned() };
+    let restore = Action::Restore { master: "m1".to_owned(), application: "db".to_owned(), is_snapshot_only: true };
     let steps = vec![Step { at: 0, seconds: 15, action: restore }];
     Plan { machines: Machine::cluster(1, true, 1), applications: vec![shared_writer(8)], steps }
 }

@@ -78,12 +78,14 @@ pub enum Action {
     /// They do the same, and at the end they install the first build again.
     Downgrade,
     /// A snapshot is saved, and the pods of an application are deleted. If it has a shared claim, their nodes are
-    /// cordoned first, so that it moves. At the end the snapshot is restored, and all other masters are replaced.
+    /// cordoned first, so that it moves. At the end the snapshot is restored, and all other masters rejoin.
     Restore {
         /// The master that restores the snapshot.
         master: String,
         /// The application whose pods are then newer than the snapshot.
         application: String,
+        /// Whether the restore ignores the current state, as when that is lost.
+        is_snapshot_only: bool,
     },
     /// All masters but this one lose power, and it recovers the cluster. At the end they boot and are replaced.
     Recover(String),
@@ -230,7 +232,7 @@ impl Plan {
             Action::Rollout(name) | Action::Exhaust(name) | Action::ForceDelete(name) => {
                 self.application(name).is_some()
             }
-            Action::Restore { master, application } => {
+            Action::Restore { master, application, .. } => {
                 self.is_master(master) && self.application(application).is_some()
             }
             Action::Recover(master) | Action::Replace(master) => self.is_master(master),
@@ -280,8 +282,9 @@ impl fmt::Display for Step {
             Action::Reboot => write!(out, "reboot of the cluster"),
             Action::Upgrade => write!(out, "upgrade"),
             Action::Downgrade => write!(out, "upgrade, and downgrade after {seconds} s"),
-            Action::Restore { master, application } => {
-                write!(out, "snapshot, new pods of {application}, and restore on {master} after {seconds} s")
+            Action::Restore { master, application, is_snapshot_only } => {
+                let what = if *is_snapshot_only { "restore of only that" } else { "restore" };
+                write!(out, "snapshot, new pods of {application}, and {what} on {master} after {seconds} s")
             }
             Action::Recover(master) => write!(out, "recovery from {master}, which is alone for {seconds} s"),
             Action::Replace(master) => write!(out, "replacement of {master}"),

@@ -23,10 +23,15 @@ pub enum Command {
     /// `hactl cluster snapshot save`, to a file that replaces this master's last one.
     SaveSnapshot(String),
     /// `hactl cluster snapshot restore --yes --start`, of the file that this master saved last.
-    Restore(String),
+    Restore {
+        /// The master that runs it.
+        master: String,
+        /// Whether it has `--snapshot-only`, so that nothing of the current state is kept.
+        is_snapshot_only: bool,
+    },
     /// `hactl cluster recover --from-this-member --yes`.
     Recover(String),
-    /// `hactl cluster replace`. It also follows a restore or recovery on another master.
+    /// `hactl cluster replace`. After a restore or recovery on another master, it waits for the rejoin.
     Replace(String),
     /// `hactl cluster leave --force` and `hactl cluster join`, on a worker whose Node was deleted.
     Rejoin(String),
@@ -38,7 +43,7 @@ impl Command {
         match self {
             Self::Reboot | Self::Upgrade | Self::Downgrade => None,
             Self::SaveSnapshot(name)
-            | Self::Restore(name)
+            | Self::Restore { master: name, .. }
             | Self::Recover(name)
             | Self::Replace(name)
             | Self::Rejoin(name) => Some(name),

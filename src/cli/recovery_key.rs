@@ -51,7 +51,7 @@ impl RecoveryKeyCommand {
 impl RotateArgs {
     async fn run(self) -> Result<()> {
         rotate(&self.access, self.output.as_deref()).await?;
-        println!("No snapshot has the new key yet. Save one now: hactl cluster snapshot save FILE");
+        println!("An automatic snapshot with the new key follows within seconds, unless those are turned off.");
         Ok(())
     }
 }

@@ -18,12 +18,13 @@ const KEY_DIRECTORIES: [&str; 3] = ["pki", "kubelet", "proxy"];
 pub(crate) const STOP_SOCKET: &str = "kubelet/stop.sock";
 /// The files that hactl creates in the key directories. If such a directory is a symbolic link, only these files are
 /// removed from its target.
-const KEY_FILES: [&str; 26] = [
+const KEY_FILES: [&str; 27] = [
     "pki/seal.key",
     "pki/issuers.sealed",
     "pki/next-issuers.sealed",
     "pki/previous-issuers.sealed",
     "pki/data-keys.sealed",
+    "pki/bucket-login.sealed",
     "pki/peer-issuer.pem",
     "pki/node-issuer.pem",
     "pki/client-issuer.pem",

@@ -29,6 +29,9 @@ pub enum Error {
     /// The cluster could not be created or joined.
     #[error(transparent)]
     Master(#[from] master::Error),
+    /// A restore, a recovery or a replacement must not go ahead.
+    #[error(transparent)]
+    Refused(#[from] crate::recovery::Refusal),
     /// The cloud provider cannot be used with these settings.
     #[error(transparent)]
     Cloud(BoxError),

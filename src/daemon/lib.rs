@@ -29,6 +29,7 @@ pub mod pod_stop;
 pub mod preflight;
 pub mod prepare;
 pub mod process;
+pub mod recovery;
 pub mod roles;
 mod routes;
 pub mod settings;

@@ -24,6 +24,7 @@ use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::master_error::Recorder;
 use crate::node_report;
 use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit, reexec};
+use crate::recovery::rejoin;
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::upgrade::LocalMachineAgent;
 use crate::upgrade::settings_trial::{self, Start};
@@ -142,7 +143,8 @@ async fn run_roles(
         }
         let api = listen_addresses(&settings, &role.advertise_api).api;
         let virtual_ip = VirtualIp::new(&config, api, link.standing.subscribe());
-        roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), recorder.clone(), shutdown.clone()));
+        let machine = (installation.clone(), settings.clone());
+        roles.spawn(run_master(config, virtual_ip, machine, recorder.clone(), shutdown.clone()));
     }
 
     let stop_kubelet = CancellationToken::new();
@@ -218,7 +220,9 @@ async fn run_roles(
         if let Err(error) = &result {
             tracing::warn!(error = base::error::chain(error), "a role failed before the restart");
         }
-        tracing::info!("restarting to retry an object whose quarantine has ended, or to apply settings");
+        tracing::info!(
+            "restarting to retry an object whose quarantine has ended, to apply settings, or as a new member"
+        );
         return reexec(data_dir, flags);
     }
     result
@@ -344,17 +348,19 @@ async fn drain(mut tasks: JoinSet<Result<()>>, timeout: Duration) -> Result<()> 
 
 /// Runs the master, and holds `virtual_ip` for as long as it runs.
 ///
-/// If the master needs a repair and the machine `has_node`, the process keeps running: pods must not depend on
-/// the local master.
+/// A master of an earlier epoch rejoins, and then restarts the process. If the master needs a repair and the machine has
+/// a node, the process keeps running: pods must not depend on the local master.
 async fn run_master(
     config: master::Config,
     virtual_ip: VirtualIp,
-    has_node: bool,
+    (installation, settings): (Installation, ResolvedSettings),
     recorder: Recorder,
     shutdown: CancellationToken,
 ) -> Result<()> {
     let stop = shutdown.child_token();
     let started = config.started.clone();
+    let restart = config.retry.clone();
+    let data_dir = config.data_dir.clone();
 
     let master_role = async {
         let _release_virtual_ip = stop.clone().drop_guard();
@@ -370,9 +376,24 @@ async fn run_master(
     let ((), master_result, ()) = tokio::join!(virtual_ip.run(stop.clone()), master_role, clear_earlier_error);
 
     let Err(error) = master_result else { return Ok(()) };
-    let keeps_node = has_node && error.needs_repair();
+    let keeps_node = installation.node.is_some() && error.needs_repair();
     let error = Error::Failed { operation: "the master stopped".to_owned(), source: error.into() };
     recorder.record(&error).await;
+
+    // An interrupted rejoin leaves files with which the master fails for other reasons.
+    if master::known_epoch(&data_dir).is_ok_and(|known| known > installation.epoch) {
+        tracing::warn!("{}", base::error::chain(&error));
+        started.cancel();
+        match shutdown.run_until_cancelled(rejoin::run(&data_dir, &installation, &settings)).await {
+            Some(Err(refusal)) => tracing::error!("this master does not rejoin by itself, because {refusal}"),
+            Some(Ok(())) => {
+                restart.cancel();
+                shutdown.cancelled().await;
+                return Ok(());
+            }
+            None => return Ok(()),
+        }
+    }
     if !keeps_node {
         return Err(error);
     }

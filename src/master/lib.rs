@@ -57,7 +57,7 @@ pub use membership::bootstrap::{
     UnreachablePeerPorts, check_peer_ports, closed_peer_ports, create, join, join_instance, last_known_masters, probe,
     write_kubeconfig,
 };
-pub use membership::fence::known_epoch;
+pub use membership::fence::{known_epoch, successor};
 pub use membership::tunnel_probe::TUNNEL_PROBE;
 pub use operations::backup::auto::check_name as check_snapshot_name;
 pub use operations::rolling::versions::StateVersionUpgrader;

@@ -369,6 +369,12 @@ fn spawn_membership_tasks(
     };
     tasks.restarting("address-change", move || updater.clone().run());
 
+    let own = config.clone();
+    let replica = store.replica.clone();
+    let peers = store.peers.clone();
+    let notify = move |_term| crate::membership::former::notify(own.clone(), replica.clone(), peers.clone());
+    Task::new("former-masters", notify).spawn(tasks, &store.replica);
+
     let config = config.clone();
     let replica = store.replica.clone();
     tasks.restarting("member-memory", move || memory::run(config.clone(), replica.clone()));

@@ -26,6 +26,7 @@ use crate::tls::ReloadableTlsConfig;
 use crate::transport::{ByteStreamTransport, CONNECT_TIMEOUT};
 use crate::version;
 
+const API_ADDRESS: &str = "hactl-api-address";
 const CLUSTER: &str = "hactl-cluster";
 const EPOCH: &str = "hactl-epoch";
 const MEMBER: &str = "hactl-member";
@@ -104,6 +105,8 @@ pub struct PeerPool {
     cancel_tokens: Arc<Mutex<BTreeMap<u64, CancellationToken>>>,
     /// The highest cluster epoch that another member has reported.
     highest_epoch: Arc<watch::Sender<u64>>,
+    /// The API address of a master of a later epoch, if one has named it.
+    successor: Arc<Mutex<Option<String>>>,
     /// The time of the last request or response from each member.
     last_contact: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
@@ -122,6 +125,7 @@ impl PeerPool {
             channels: Arc::default(),
             cancel_tokens: Arc::default(),
             highest_epoch: Arc::new(watch::Sender::new(0)),
+            successor: Arc::default(),
             last_contact: Arc::default(),
         }
     }
@@ -194,6 +198,21 @@ impl PeerPool {
         self.highest_epoch.send_if_modified(|highest| std::mem::replace(highest, epoch.max(*highest)) < epoch);
     }
 
+    /// Records a call whose certificate is of `epoch`, and the address in [`with_api_address`] if that epoch is later.
+    pub fn record_call(&self, epoch: u64, metadata: &MetadataMap) {
+        if let Some(address) = metadata.get(API_ADDRESS).and_then(|value| value.to_str().ok())
+            && epoch > self.me.epoch
+        {
+            *self.successor.lock() = Some(address.to_owned());
+        }
+        self.record_epoch(epoch);
+    }
+
+    /// Returns the API address of a master of a later epoch, if one has named it.
+    pub fn successor(&self) -> Option<String> {
+        self.successor.lock().clone()
+    }
+
     /// Subscribes to the highest cluster epoch that another member has reported, which is 0 if none has.
     pub fn highest_epoch(&self) -> watch::Receiver<u64> {
         self.highest_epoch.subscribe()
@@ -220,6 +239,16 @@ impl PeerPool {
         }
         self.last_contact.lock().remove(&id);
     }
+}
+
+/// Wraps a message for a master of an earlier epoch, which rejects it but remembers where it can rejoin.
+pub fn with_api_address<T>(message: T, address: &str) -> Request<T> {
+    let mut request = Request::new(message);
+    // An address that is not valid metadata could not be connected to either.
+    if let Ok(address) = address.parse() {
+        request.metadata_mut().insert(API_ADDRESS, address);
+    }
+    request
 }
 
 /// Authenticates a call on the peer port and returns the caller's member ID. The certificate and the metadata must name

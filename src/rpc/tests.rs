@@ -337,6 +337,9 @@ impl pb::cluster_server::Cluster for FakeClusterService {
     ) -> Result<Response<pb::CheckPeerPortResponse>, Status> {
         Err(Status::internal("the secret must not arrive"))
     }
+    async fn give_up(&self, _: Request<pb::GiveUpRequest>) -> Result<Response<pb::GiveUpResponse>, Status> {
+        Err(Status::internal(""))
+    }
     async fn rebalance(&self, _: Request<pb::RebalanceRequest>) -> Result<Response<pb::RebalanceResponse>, Status> {
         Err(Status::internal(""))
     }

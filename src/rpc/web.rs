@@ -150,7 +150,19 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the head of the response does not arrive in time.
-    pub fn send(&self, mut request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, Error>> {
+    pub fn send(&self, request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, Error>> {
+        self.upload(request, Duration::ZERO)
+    }
+
+    /// Like [`Self::send`], for a large request that may take `extra_time` beyond the timeout.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn upload(
+        &self,
+        mut request: Request<Body>,
+        extra_time: Duration,
+    ) -> BoxFuture<'_, Result<Response<Body>, Error>> {
         // With an `async fn`, each calling crate would compile hyper's client again.
         Box::pin(async move {
             request.headers_mut().entry(header::USER_AGENT).or_insert(HeaderValue::from_static(USER_AGENT));
@@ -163,7 +175,7 @@ impl Client {
                 let pool = self.pool.get_or_try_init(|| self.new_pool()).await?;
                 pool.request(request).await.map_err(|error| request_error(host, &error))
             };
-            let response = self.with_timeout(exchange).await?;
+            let response = with_timeout(self.config.timeout + extra_time, exchange).await?;
 
             Ok(response.map(|body| {
                 let frames = BodyStream::new(body).timeout(self.config.timeout);
@@ -189,7 +201,7 @@ impl Client {
             }
             Ok(Response::from_parts(head, bytes))
         };
-        self.with_timeout(exchange).await
+        with_timeout(self.config.timeout, exchange).await
     }
 
     /// Sends a GET request and follows redirects. The user and password of `url` are sent only to its own origin.
@@ -233,11 +245,10 @@ impl Client {
         }
         Ok(builder.pool_timer(TokioTimer::new()).build(connector))
     }
+}
 
-    async fn with_timeout<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let timeout = self.config.timeout;
-        tokio::time::timeout(timeout, work).await.unwrap_or(Err(Error::Timeout(timeout)))
-    }
+async fn with_timeout<T>(timeout: Duration, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    tokio::time::timeout(timeout, work).await.unwrap_or(Err(Error::Timeout(timeout)))
 }
 
 fn request_error(host: String, error: &legacy::Error) -> Error {

@@ -53,12 +53,20 @@ impl Lab {
     /// # Errors
     /// When the command fails.
     pub fn restore_snapshot(&self, master: &Machine) -> Result<()> {
+        master.sh(&format!("hactl cluster snapshot restore {SNAPSHOT} --yes --start")).map(drop)
+    }
+
+    /// Like [`Self::restore_snapshot`], as if the cluster's state and keys were lost.
+    ///
+    /// # Errors
+    /// When the command fails.
+    pub fn restore_only_snapshot(&self, master: &Machine) -> Result<()> {
         let machines = self.machines.lock().clone();
         let key = machines.iter().find_map(|machine| machine.recovery_key().ok());
         let key = shell_quote(&key.context("no machine has printed a recovery key")?);
 
         master.sh(&format!("echo {key} >{RECOVERY_KEY}"))?;
-        let flags = format!("--recovery-key-file {RECOVERY_KEY} --yes --start");
+        let flags = format!("--recovery-key-file {RECOVERY_KEY} --snapshot-only --yes --start");
         master.sh(&format!("hactl cluster snapshot restore {SNAPSHOT} {flags}")).map(drop)
     }
 
@@ -92,7 +100,7 @@ impl Machine {
     /// Replaces this master by a new member on the same machine, and returns when that votes.
     ///
     /// # Errors
-    /// When the command fails, as it does for a master that runs and is healthy.
+    /// When the command fails. It leaves a master alone that runs and is healthy.
     pub fn replace_master(&self) -> Result<()> {
         self.sh("hactl cluster replace").map(drop)
     }

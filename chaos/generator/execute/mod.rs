@@ -199,7 +199,9 @@ impl Execution<'_> {
             Action::Upgrade => self.operate(kind, Command::Upgrade).await?,
             Action::Replace(master) => self.operate(kind, Command::Replace(master.clone())).await?,
             Action::Downgrade => self.downgrade(kind, duration).await?,
-            Action::Restore { master, application } => self.restore(kind, master, application, duration).await?,
+            Action::Restore { master, application, is_snapshot_only } => {
+                self.restore(kind, (master, *is_snapshot_only), application, duration).await?
+            }
             Action::Recover(master) => self.recover(kind, master, duration).await?,
             Action::Remove { machine, has_masters } => self.remove(kind, machine, *has_masters, duration).await?,
         }

@@ -29,23 +29,34 @@ impl Execution<'_> {
         self.command(kind, Command::Downgrade).await
     }
 
-    pub(super) async fn restore(&self, kind: &str, master: &str, application: &str, duration: Duration) -> Result<()> {
+    pub(super) async fn restore(
+        &self,
+        kind: &str,
+        (master, is_snapshot_only): (&str, bool),
+        application: &str,
+        duration: Duration,
+    ) -> Result<()> {
         let application = self.application(application)?;
         let _operator = self.operator.lock().await;
         let _epoch = self.epoch.write().await;
         let start = self.save_snapshot(kind, master).await?;
 
+        let mut cordoned = Vec::new();
         for pod in self.pods(|pod| application.owns(&pod.name)) {
-            // The restore uncordons the node.
             if application.storage.is_shared_claim() && !pod.node.is_empty() {
                 self.set_cordoned(&pod.node, true).await?;
+                cordoned.push(pod.node.clone());
             }
             self.history.lock().evicted.insert(pod.uid.clone());
             self.delete(&pod.name, &pod.uid).await?;
         }
         sleep(duration).await;
 
-        self.command(kind, Command::Restore(master.to_owned())).await?;
+        self.command(kind, Command::Restore { master: master.to_owned(), is_snapshot_only }).await?;
+        // A cordon is among the facts that a restore keeps, if it knows them.
+        for node in cordoned.iter().filter(|_| !is_snapshot_only) {
+            self.set_cordoned(node, false).await?;
+        }
         self.replace_others(kind, master).await?;
         self.add_span(start, Event::NewEpoch);
         Ok(())

@@ -219,7 +219,7 @@ impl Judge<'_> {
         let mut epochs = self.history.spans.iter().filter(|span| span.event == Event::NewEpoch);
         epochs.any(|epoch| {
             let is_begun = self.history.spans.iter().any(|span| {
-                matches!(span.event, Event::Command(Command::Restore(_) | Command::Recover(_), _))
+                matches!(span.event, Event::Command(Command::Restore { .. } | Command::Recover(_), _))
                     && (epoch.start..=at.min(epoch.end)).contains(&span.start)
             });
             let first = self.first_sample_with(instance);

@@ -160,7 +160,7 @@ impl LabRunner {
             return self.run_on(master, |_, master| master.replace_master()).await;
         }
 
-        // hactl refuses to replace a master that runs and is healthy.
+        // hactl does not replace a master that runs and is healthy.
         let stop_and_replace = |_: &Lab, master: &Machine| {
             master.signal(ProcessSignal::Terminate)?;
             let replaced = master.replace_master();
@@ -315,7 +315,10 @@ impl Runner for LabRunner {
             Command::Upgrade => follow(lab.upgrade_command(&blocking(lab.clone(), Lab::next_build).await?)).await,
             Command::Downgrade => follow(lab.upgrade_command(lab.first_build())).await,
             Command::SaveSnapshot(master) => self.run_on(master, |_, master| master.save_snapshot()).await,
-            Command::Restore(master) => self.begin_epoch(master, Lab::restore_snapshot).await,
+            Command::Restore { master, is_snapshot_only: false } => {
+                self.begin_epoch(master, Lab::restore_snapshot).await
+            }
+            Command::Restore { master, .. } => self.begin_epoch(master, Lab::restore_only_snapshot).await,
             Command::Recover(master) => self.begin_epoch(master, |_, master| master.recover()).await,
             Command::Replace(master) => self.replace(master).await,
             Command::Rejoin(worker) => self.rejoin(worker).await,

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use daemon::recovery::decide::{self, Facts, KnownState, SnapshotFacts};
 use master::RollingOperations;
+use master::snapshot::SnapshotFileHeader;
 use rpc::pb;
 use rpc::pb::upgrade_machine::State as MachineState;
 use rpc::pb::upgrade_status::Phase;
@@ -26,9 +28,8 @@ impl SimRunner<'_> {
             Command::Upgrade => self.install(agent::NEXT_BUILD).await,
             Command::Downgrade => self.install(agent::FIRST_BUILD).await,
             Command::SaveSnapshot(name) => self.save_snapshot(self.machines.get(name)?).await,
-            Command::Restore(name) => {
-                let snapshot = self.snapshots.lock().get(name).cloned().context("there is no snapshot")?;
-                self.start_epoch(self.machines.get(name)?, |_| Ok(State::clone(&snapshot))).await
+            Command::Restore { master, is_snapshot_only } => {
+                self.restore(self.machines.get(master)?, *is_snapshot_only).await
             }
             Command::Recover(name) => {
                 self.start_epoch(self.machines.get(name)?, |first| self.cluster.read_offline_state(first)).await
@@ -99,6 +100,30 @@ impl SimRunner<'_> {
         let state = timeout(REQUEST_TIMEOUT, replica.read()).await??;
         self.snapshots.lock().insert(machine.name.clone(), state);
         Ok(())
+    }
+
+    /// Restores the machine's snapshot, by the decisions of the real command.
+    async fn restore(&self, machine: &SimMachine, is_snapshot_only: bool) -> Result<()> {
+        let saved = self.snapshots.lock().get(&machine.name).cloned().context("there is no snapshot")?;
+        let member = self.machines.member(machine).context("it is no master")?;
+        let epoch = self.cluster.epoch(member);
+        let now = self.cluster.wall_clock(member);
+
+        let header = SnapshotFileHeader { epoch, revision: saved.revision(), ..Default::default() };
+        let facts = Facts { known_epoch: epoch, ..Facts::default() };
+        decide::restore(&facts, (&header, &saved), &SnapshotFacts::default(), false, now)?;
+
+        // As in the real command, the leader's state is read first, and then the stopped master's.
+        let leader = self.cluster.leader().and_then(|id| self.cluster.process(id));
+        let served = leader.map(|process| State::clone(&process.replica.local_state()));
+        let restore = |first| {
+            let is_latest = served.is_some();
+            let states = served.into_iter().chain([self.cluster.read_offline_state(first)?]);
+            let known = states.max_by_key(State::revision).map(|state| KnownState { state, epoch, is_latest });
+            let known = known.filter(|known| !is_snapshot_only && decide::is_usable(known, &header));
+            Ok(decide::restored_state(&saved, known.as_ref(), now))
+        };
+        self.start_epoch(machine, restore).await
     }
 
     /// Makes a machine the only master. `read` gets the id of its first member while hactl is stopped.

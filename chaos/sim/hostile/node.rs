@@ -116,6 +116,7 @@ fn describe(message: &Up) -> &'static str {
             Some(Write::Event(_)) => "an Event",
             Some(Write::SpareCopy(_)) => "the state of a spare copy",
             Some(Write::StrayPods(_)) => "its stray pods",
+            Some(Write::VolumeFolders(_)) => "its volume folders",
             None => "an empty write",
         },
     }

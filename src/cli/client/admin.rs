@@ -96,16 +96,8 @@ pub async fn fetch_status(access: &KubeconfigFlags) -> Result<pb::ClusterStatusR
 /// # Errors
 /// Fails if the credentials cannot be used.
 pub async fn all_statuses(access: &KubeconfigFlags) -> Result<Vec<(String, pb::ClusterStatusResponse)>> {
-    let masters = &masters_client(access).await?;
-    let addresses = masters.addresses();
-    let calls = addresses.iter().map(|address| async move {
-        // Masters that do not respond are skipped.
-        let mut client = ClusterClient::new(masters.connect_to(address).await.ok()?);
-        Some((address.clone(), client.status(with_timeout(pb::ClusterStatusRequest {})).await.ok()?.into_inner()))
-    });
-    let mut statuses: Vec<_> = futures::future::join_all(calls).await.into_iter().flatten().collect();
-    statuses.sort_by_key(|(_, status)| std::cmp::Reverse((status.epoch, status.leader != 0)));
-    Ok(statuses)
+    let answers = daemon::recovery::masters::ask_all(&masters_client(access).await?).await;
+    Ok(answers.into_iter().map(|answer| (answer.address, answer.status)).collect())
 }
 
 /// Fetches the cluster status like [`fetch_status`]. If that master reports no leader, prefers the status of another

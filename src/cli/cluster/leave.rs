@@ -21,7 +21,7 @@ use rpc::pki;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use super::recovery::replace;
+use super::recovery;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::flags::DataDirFlag;
@@ -75,7 +75,7 @@ impl ClusterLeaveArgs {
             self.reject_last_copy(&data_dir, &installation, UNCHANGED).await?;
             note(format!(
                 "this data dir is a copy from another machine, so {0} stays in the cluster. If that machine is gone \
-                 too, remove it with `kubectl delete node {0}`, or a master with `hactl cluster remove {0}`",
+                 too, run `hactl cluster give-up {0}`",
                 installation.name
             ));
             None
@@ -207,7 +207,7 @@ impl ClusterLeaveArgs {
     /// Fails with `outcome` if this machine is a master and no other machine is known to have the cluster's database.
     async fn reject_last_copy(&self, data_dir: &Path, installation: &Installation, outcome: &str) -> Result<()> {
         let Some(role) = installation.master.as_ref().filter(|_| !self.delete_last_copy) else { return Ok(()) };
-        let mut access = replace::known_masters(data_dir, installation).await?;
+        let mut access = recovery::known_masters(data_dir, installation);
         access.kubeconfig = self.kubeconfig.clone().or(access.kubeconfig);
 
         let since = Instant::now();

@@ -47,9 +47,10 @@ pub enum ClusterCommand {
     RecoveryKey(RecoveryKeyCommand),
     /// Continue with only this master after a majority of masters is permanently lost
     Recover(recovery::recover::ClusterRecoverArgs),
+    GiveUp(recovery::give_up::GiveUpArgs),
     /// Remove a master from the cluster, whether it is running or not
     Remove(members::RemoveMasterArgs),
-    /// Replace a failed master with this machine: after a lost disk, corrupt data, a recovery or a restore
+    /// Replace a failed master with this machine: after a lost disk or corrupt data
     Replace(Box<recovery::replace::ReplaceMasterArgs>),
     /// Change the address of this master, or tell this node where the masters are now
     SetAddress(set_address::SetAddressArgs),
@@ -82,6 +83,7 @@ impl ClusterCommand {
             ClusterCommand::Snapshot(command) => command.run().await,
             ClusterCommand::RecoveryKey(command) => command.run().await,
             ClusterCommand::Recover(command) => command.run().await,
+            ClusterCommand::GiveUp(command) => command.run().await,
             ClusterCommand::Remove(command) => command.run().await,
             ClusterCommand::Replace(command) => command.run().await,
             ClusterCommand::TransferLeadership(command) => command.run().await,

@@ -38,6 +38,8 @@ pub enum UpdateKey {
     VolumesInUse,
     /// The list of the pods that may run on this node although its assignment lacks them.
     StrayPods,
+    /// The list of the folders of this node's local volumes.
+    VolumeFolders,
     /// The progress of expanding the volume of the claim with this UID.
     ClaimExpansion(String),
     /// The state of the spare copy for the workload with this UID.
@@ -54,7 +56,7 @@ struct PendingUpdates {
     mirrors: BTreeMap<String, pb::Mirror>,
     volumes: BTreeSet<String>,
     storage: BTreeMap<UpdateKey, pb::write::Write>,
-    /// The newest lists of CSI drivers, volumes in use and stray pods, which every session sends.
+    /// The newest lists of CSI drivers, volumes in use, stray pods and volume folders, which every session sends.
     storage_lists: BTreeMap<UpdateKey, pb::write::Write>,
     events: VecDeque<(String, Bytes)>,
 }
@@ -137,6 +139,14 @@ impl Outbox {
         self.push_storage_list(UpdateKey::StrayPods, pb::write::Write::StrayPods(pods));
     }
 
+    /// Queues the complete list of the folders of local volumes, if it has changed.
+    pub fn push_volume_folders(&self, folders: Vec<pb::VolumeFolder>) {
+        self.push_storage_list(
+            UpdateKey::VolumeFolders,
+            pb::write::Write::VolumeFolders(pb::VolumeFolders { folders }),
+        );
+    }
+
     fn push_storage_list(&self, key: UpdateKey, write: pb::write::Write) {
         self.with(|queues| {
             if queues.storage_lists.insert(key.clone(), write.clone()).as_ref() != Some(&write) {
@@ -146,8 +156,7 @@ impl Outbox {
         self.changed.notify_one();
     }
 
-    /// Queues the lists of CSI drivers, volumes in use and stray pods again. The next master may have been restored
-    /// from a snapshot.
+    /// Queues all complete lists again. The next master may have been restored from a snapshot.
     pub fn repeat_storage_lists(&self) {
         self.with(|queues| queues.storage.extend(queues.storage_lists.clone()));
         self.changed.notify_one();
@@ -242,7 +251,14 @@ impl Outbox {
             (UpdateKey::PodRemoved(uid), W::PodGone(gone)) => {
                 queues.removed_pods.entry(uid).or_insert(gone);
             }
-            (key, write @ (W::CsiDrivers(_) | W::VolumesInUse(_) | W::StrayPods(_) | W::ClaimExpansion(_))) => {
+            (
+                key,
+                write @ (W::CsiDrivers(_)
+                | W::VolumesInUse(_)
+                | W::StrayPods(_)
+                | W::VolumeFolders(_)
+                | W::ClaimExpansion(_)),
+            ) => {
                 queues.storage.entry(key).or_insert(write);
             }
             (UpdateKey::Event(name), W::Event(json))

@@ -44,6 +44,9 @@ pub enum VolumeError {
     /// The claim with this name is not bound yet.
     #[error("persistentvolumeclaim {0:?} does not exist or is not bound")]
     Unbound(String),
+    /// The claim with this name ends with its last pod, so nothing new may be written to it.
+    #[error("persistentvolumeclaim {0:?} is being deleted")]
+    ClaimDeleted(String),
     /// The claim of a generic ephemeral volume belongs to something else. Both names include their namespace.
     #[error("PVC {claim} was not created for pod {pod} (pod is not owner)")]
     NotOwner { claim: String, pod: String },
@@ -59,9 +62,9 @@ pub enum VolumeError {
     /// The PersistentVolume of a claim cannot be used on this node.
     #[error("the volume of persistentvolumeclaim {claim:?} {reason}")]
     Unusable { claim: String, reason: VolumeUnmountableReason },
-    /// The storage of the PersistentVolume with this name once existed on this node, and is gone.
-    #[error("{}", data_missing(.0, &[]))]
-    DataMissing(String),
+    /// The storage of a PersistentVolume once existed on this node, and is gone.
+    #[error("{}", data_missing(.node, .volume, &[]))]
+    DataMissing { node: String, volume: String },
     /// The volume was not provisioned by hactl, and is not deleted.
     #[error("the volume does not belong to a driver of hactl")]
     NotProvisioned,
@@ -186,7 +189,7 @@ pub fn io_context(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -
 }
 
 /// Returns the problem that the data of the PersistentVolume `name` is gone, like that of the `others`.
-pub(super) fn data_missing(name: &str, others: &[String]) -> Problem {
+pub(super) fn data_missing(node: &str, name: &str, others: &[String]) -> Problem {
     let mut message = format!(
         "the data of PersistentVolume {name} is missing: its disk is not mounted, was rolled back or was replaced, or \
          the data was deleted"
@@ -194,7 +197,8 @@ pub(super) fn data_missing(name: &str, others: &[String]) -> Problem {
     if !others.is_empty() {
         message += &format!(". Also missing: {}", others.join(", "));
     }
-    let remedy =
-        format!("Bring the data back, or accept an empty volume with `kubectl annotate pv {name} hactl.io/created-`");
+    let remedy = format!(
+        "Bring the data back. If it is gone for good, `hactl cluster give-up {node}` lets the volume start empty"
+    );
     Problem::new(Code::VolumeDataMissing, message, remedy)
 }

@@ -83,6 +83,7 @@ impl VolumeManager {
                 match self.resolve(pod, volume)? {
                     Some((plugin, bound)) => {
                         self.require_assignment(plugin, &bound)?;
+                        self.require_claim(&bound)?;
                         monitor::require_data(plugin, &bound).await?;
                         storage(plugin_name(&bound.spec), "mount_device", plugin.stage(&bound)).await
                     }
@@ -102,6 +103,17 @@ impl VolumeManager {
         let is_unconfirmed = self.store.read_checkpoint(|checkpoint| checkpoint.awaits_assignment);
         if is_exclusive && is_unconfirmed && plugin.can_move(&volume.spec) {
             return Err(VolumeError::Unconfirmed);
+        }
+        Ok(())
+    }
+
+    /// Fails for a claim that is being deleted, as the kubelet of Kubernetes does.
+    fn require_claim(&self, volume: &BoundVolume) -> Result<(), VolumeError> {
+        let Some(name) = &volume.claim else { return Ok(()) };
+        let claim: Option<core::PersistentVolumeClaim> =
+            self.store.object("persistentvolumeclaims", podspec::namespace(&volume.pod), name);
+        if claim.is_some_and(|claim| claim.metadata.deletion_timestamp.is_some()) {
+            return Err(VolumeError::ClaimDeleted(name.clone()));
         }
         Ok(())
     }
@@ -515,12 +527,12 @@ mod tests {
         fs::remove_dir(&data).expect("removed");
         settle().await;
         let message = manager.set_up(&pod).await.expect_err("missing").to_string();
-        assert!(message.contains(&format!("kubectl annotate pv data {VOLUME_CREATED}-")), "{message}");
+        assert!(message.contains("hactl cluster give-up n"), "{message}");
         assert!(manager.publish(&pod).await.is_err());
         assert!(!data.exists());
         let problem = problems.current().get(rpc::node_problems::NodeCheck::Volume).cloned().expect("a problem");
         assert_eq!(problem.code, problem::Code::VolumeDataMissing);
-        assert!(problem.remedy.contains(&format!("`kubectl annotate pv data {VOLUME_CREATED}-`")), "{problem:?}");
+        assert!(problem.remedy.contains("`hactl cluster give-up n`"), "{problem:?}");
 
         annotate(json!({SELECTED_NODE: "n"}));
         manager.publish(&pod).await.expect("published");

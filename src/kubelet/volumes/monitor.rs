@@ -1,4 +1,5 @@
-//! Notices that the data of a volume that was provisioned on this node has gone missing.
+//! Notices that the data of a volume that was provisioned on this node has gone missing, and tells the
+//! masters which folders it has.
 //!
 //! Such a volume is created on first use. The masters then record that in the PersistentVolume, because a record on
 //! this node would be lost together with the data. **Invariant:** a volume with that record is never created again.
@@ -30,7 +31,10 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn require_data(plugin: &dyn VolumePlugin, volume: &BoundVolume) -> Result<(), VolumeError> {
     let was_created = annotation(&volume.metadata, VOLUME_CREATED).is_some();
     if was_created && plugin.exists(&volume.spec).await? == Some(false) {
-        return Err(VolumeError::DataMissing(text(&volume.metadata.name).to_owned()));
+        return Err(VolumeError::DataMissing {
+            node: volume.node_name.clone(),
+            volume: text(&volume.metadata.name).to_owned(),
+        });
     }
     Ok(())
 }
@@ -49,8 +53,17 @@ pub async fn run(volumes: Arc<VolumeManager>, outbox: Arc<Outbox>, problems: Nod
             });
         }
 
+        for plugin in &volumes.plugins {
+            match plugin.folders().await {
+                Ok(Some(folders)) => outbox.push_volume_folders(folders),
+                Ok(None) => {}
+                // The node's health checks report a disk that fails.
+                Err(error) => tracing::debug!(%error, "failed to list the folders of volumes"),
+            }
+        }
+
         if let Some((first, others)) = missing.split_first() {
-            problems.raise(NodeCheck::Volume, data_missing(first, others));
+            problems.raise(NodeCheck::Volume, data_missing(&volumes.store.node_name, first, others));
         } else {
             problems.clear(NodeCheck::Volume);
         }
@@ -73,7 +86,13 @@ async fn survey(volumes: &VolumeManager) -> (Vec<pb::VolumeCreated>, Vec<String>
 
         let was_created = annotation(&volume.metadata, VOLUME_CREATED).is_some();
         let is_own = annotation(&volume.metadata, SELECTED_NODE) == Some(volumes.store.node_name.as_str());
-        match plugin.exists(&spec).await {
+        let exists = plugin.exists(&spec).await;
+        if matches!(exists, Ok(Some(true)))
+            && let Err(error) = plugin.record_owner(&spec).await
+        {
+            tracing::debug!(volume = object.name, %error, "failed to record the claim of a volume");
+        }
+        match exists {
             Ok(Some(true)) if is_own && !was_created => {
                 created.push(pb::VolumeCreated { name: object.name, uid: object.uid });
             }

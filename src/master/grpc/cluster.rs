@@ -15,7 +15,7 @@ use rpc::token::JoinToken;
 use state::{Command, CommandRejection, Key, Precondition, StoreTransactionOp};
 use tonic::{Request, Response, Status};
 
-use super::{image_import, linearizable_read, rebalance, settings_report, snapshots};
+use super::{give_up, image_import, linearizable_read, rebalance, settings_report, snapshots};
 use crate::config::Config;
 use crate::grpc::join::Registrar;
 use crate::machines::Machines;
@@ -128,6 +128,13 @@ impl Cluster for ClusterService {
             self.members.remove(leave_request.member_id).await?;
         }
         Ok(Response::new(pb::LeaveResponse {}))
+    }
+
+    async fn give_up(&self, request: Request<pb::GiveUpRequest>) -> Result<Response<pb::GiveUpResponse>, Status> {
+        require_admin(&request)?;
+        let pb::GiveUpRequest { names, dry_run, .. } = request.get_ref();
+        add_audit_details(&request, format!("dry run {dry_run}, machines {names:?}"));
+        Ok(Response::new(give_up::run(self, request.get_ref()).await?))
     }
 
     async fn status(

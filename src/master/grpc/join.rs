@@ -417,6 +417,7 @@ impl Registrar {
             removed: false,
             joiner: nonce_fingerprint(request),
             memory_bytes: 0,
+            former: None,
         };
         let now = self.now().as_second();
         let (id, command) = records::registration(state, &record, self.now());
@@ -484,7 +485,7 @@ fn node_origin<'a>(state: &State, token: &'a records::JoinTokenRecord, request: 
 
 fn name_taken_error(name: &str) -> Status {
     Status::already_exists(format!(
-        "a node named {name} exists already and is another machine; give this one another --node-name, or remove \
-         that one first (`kubectl delete node {name}`)"
+        "a node named {name} exists already and is another machine; give this one another --node-name, or, if that \
+         one is lost, give it up first (`hactl cluster give-up {name}`)"
     ))
 }

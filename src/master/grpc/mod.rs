@@ -3,6 +3,7 @@
 pub mod authorization;
 pub mod bench;
 pub mod cluster;
+mod give_up;
 mod image_import;
 pub mod join;
 mod join_receipts;

@@ -62,7 +62,7 @@ impl PeerService {
             if let AuthenticatedCertIdentity::Peer { cluster_id, epoch, .. } = &caller
                 && *cluster_id == config.cluster_id
             {
-                self.peers.record_epoch(*epoch);
+                self.peers.record_call(*epoch, request.metadata());
             }
         })?;
         check_not_removed(&self.replica, member)?;

@@ -11,25 +11,25 @@
 //! all earlier ones, even if the same snapshot is restored twice. Nodes and masters follow the highest epoch.
 
 use std::collections::BTreeMap;
+use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use consensus::recovery;
 use control::failover::fence::lease;
 use futures::future::BoxFuture;
-use rpc::pki::{
-    ApiServerSubject, CertificateLifetimes, DataEncryptionKeys, NodeSubject, PeerSubject, PkiDir, files, kubeconfig,
-    unix_now,
-};
+use rpc::pki::{ApiServerSubject, CertificateLifetimes, NodeSubject, PeerSubject, PkiDir, files, kubeconfig, unix_now};
 use serde::{Deserialize, Serialize};
 use state::{Command, Key, RaftEntryId, Revision, State, StoreTransactionOp};
 
 use crate::config::{BootstrapFile, api_hosts, shared_ips};
 use crate::membership::bootstrap::write_kubeconfig;
+use crate::operations::backup::capture;
 use crate::peers::port_probe;
-use crate::pki::{key_files, local_certificates};
-use crate::snapshot::DecryptedSnapshot;
-use crate::storage::records::{self, RaftMemberRecord};
+use crate::pki::key_files::{self, MasterKeys};
+use crate::pki::{local_certificates, trust};
+use crate::snapshot::{DecryptedSnapshot, SnapshotFileHeader, content};
+use crate::storage::records::{self, GapRecord, RaftMemberRecord};
 use crate::{Error, sessions};
 
 pub use consensus::RaftMember;
@@ -85,6 +85,8 @@ pub struct SnapshotRestoreOptions {
     pub cluster_settings: BTreeMap<String, String>,
     /// Validity periods of the certificates issued during the restore.
     pub lifetimes: CertificateLifetimes,
+    /// Whether the original cluster lives on, so that its masters must not be told of the new epoch.
+    pub is_rehearsal: bool,
 }
 
 /// The result of a restore or recovery: the identity and initial state of the new epoch.
@@ -102,38 +104,70 @@ pub struct ClusterRecoverySummary {
     pub revision: Revision,
     /// Number of objects in the store at the start of the new epoch.
     pub objects: usize,
+    /// The names of the Nodes.
+    pub nodes: Vec<String>,
     /// The directory that keeps the files of a damaged master, if a recovery has salvaged one.
     pub damaged_files: Option<PathBuf>,
 }
 
-/// Restores a snapshot into a data directory without a database, as the only master of a new epoch. Blocks.
+/// Returns whether `state`, of `epoch`, has seen everything that the snapshot with this header has. It has not if it
+/// is older, or if a restore or a recovery has skipped the time at which the snapshot was saved.
+pub fn is_later_than(state: &State, epoch: u64, saved: &SnapshotFileHeader) -> bool {
+    let position = (saved.epoch, saved.revision);
+    let is_skipped = |gap: GapRecord| position > (gap.epoch, gap.revision) && saved.epoch < gap.until_epoch;
+    (epoch, state.revision()) >= position && !records::gap(state).is_some_and(is_skipped)
+}
+
+/// Writes a snapshot file of `state`, as its cluster would. Does nothing if that has no recovery key. Blocks.
 ///
 /// # Errors
-/// Fails if the snapshot is inconsistent, too old or too new, or if the data directory cannot be written.
-pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> Result<ClusterRecoverySummary, Error> {
+/// Fails if the file cannot be written.
+pub fn save_offline(file: &Path, cluster_id: &str, epoch: u64, state: &State, keys: &MasterKeys) -> Result<(), Error> {
+    let Some(snapshot_keys) = records::snapshot_keys(state) else { return Ok(()) };
+    let header = content::header(state, cluster_id, epoch, unix_now(), &snapshot_keys.recipient);
+    let manifest = capture::manifest(&header, &snapshot_keys, &keys.issuers()?, keys.data_keys.to_json()?);
+
+    let write = || {
+        let replacement = base::fs::Replacement::create(file, 0o600)?;
+        content::write(state, &header, manifest, BufWriter::new(replacement.file()))?.flush()?;
+        replacement.commit()
+    };
+    write().map_err(|source| Error::File { path: file.to_owned(), source })
+}
+
+/// Restores a snapshot into a data directory without a database, as the only master of a new epoch. If its state has
+/// been merged with the cluster's last one, `kept_keys` are the keys of that. Blocks.
+///
+/// # Errors
+/// Fails if the snapshot is inconsistent, or if the data directory cannot be written.
+pub fn restore(
+    options: &SnapshotRestoreOptions,
+    opened: DecryptedSnapshot,
+    kept_keys: Option<MasterKeys>,
+) -> Result<ClusterRecoverySummary, Error> {
     let DecryptedSnapshot { header, manifest, mut state, .. } = opened;
-    if state.is_obsolete() || state.version() > state::VERSION {
-        return Err(Error::Invalid(format!(
-            "the snapshot has state version {}, this hactl supports {}; use the hactl that saved it",
-            state.version(),
-            state::VERSION
-        )));
-    }
     let now = jiff::Timestamp::now();
     let seconds = now.as_second();
     let age = u64::try_from(seconds.saturating_sub(header.created)).unwrap_or(0);
     let epoch = restored_epoch(header.epoch, age, options.known_epoch, seconds);
-    let issuers = key_files::authorities(&manifest)?;
+
+    let mut commands = vec![records::remove_members(&state, None, !options.is_rehearsal, now)];
+    let saved_keys = MasterKeys::from_manifest(&manifest)?;
+    let keys = if let Some(mut keys) = kept_keys {
+        keys.data_keys.merge(&saved_keys.data_keys);
+        keys
+    } else {
+        let gap = GapRecord { epoch: header.epoch, revision: header.revision, until_epoch: epoch };
+        commands.push(records::record_gap(&gap, now));
+        saved_keys
+    };
 
     let record = RaftMemberRecord {
         name: options.name.clone(),
         peer_address: options.advertise_peer.clone(),
         api_address: options.advertise_api.clone(),
-        removed: false,
-        joiner: String::new(),
-        memory_bytes: 0,
+        ..RaftMemberRecord::default()
     };
-    let mut commands = vec![records::remove_members(&state, None, now)];
     commands.extend(assume_leases_extended(&state, now)?);
     let (member_id, registered) = records::registration(&state, &record, now);
     commands.push(registered);
@@ -147,8 +181,8 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     crate::settings::cache::save(&options.data_dir, &options.cluster_settings)?;
 
     let dir = PkiDir::new(&options.data_dir);
-    dir.write_authorities(&issuers)?;
-    dir.write_data_keys(&DataEncryptionKeys::from_json(&manifest.data_keys)?)?;
+    key_files::write(&dir, &keys.cas, &keys.data_keys)?;
+    let (issuers, serving_issuers) = trust::read_cas(&dir)?;
     let peer = PeerSubject { cluster_id: header.cluster_id.clone(), epoch, member: member_id };
     dir.write_credential(files::PEER, &local_certificates::issue_peer(&issuers, &peer, &options.lifetimes, seconds)?)?;
     let api = ApiServerSubject {
@@ -156,7 +190,10 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         hosts: api_hosts(&options.advertise_api, &options.api_names),
         shared_ips: shared_ips(&options.settings),
     };
-    dir.write_credential(files::API, &local_certificates::issue_api(&issuers, &api, &options.lifetimes, seconds)?)?;
+    dir.write_credential(
+        files::API,
+        &local_certificates::issue_api(&serving_issuers, &api, &options.lifetimes, seconds)?,
+    )?;
     if let (Some(name), Some(uid)) = (&options.node, &node_uid) {
         let name = NodeSubject { cluster_id: header.cluster_id.clone(), name: name.clone(), uid: uid.clone() };
         dir.write_credential(
@@ -199,13 +236,19 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         node_uid,
         revision: state.revision(),
         objects: state.len(),
+        nodes: node_names(&state),
         damaged_files: None,
     })
 }
 
-/// Returns the number of masters that belong to the cluster in `state`.
-pub fn master_count(state: &State) -> usize {
-    records::members(state).iter().filter(|(_, member)| !member.removed).count()
+fn node_names(state: &State) -> Vec<String> {
+    state.list(state::resource::NODES, None).map(|(key, _)| key.name.clone()).collect()
+}
+
+/// Returns the API addresses of the masters that belong to the cluster in `state`, or that it awaits.
+pub fn master_addresses(state: &State) -> Vec<String> {
+    let members = records::members(state).into_iter().filter(|(_, member)| !member.removed);
+    members.chain(super::former::awaited(state)).map(|(_, member)| member.api_address).collect()
 }
 
 /// Returns the UID for this machine's Node and appends the commands that register it. An existing UID is kept, so that
@@ -278,6 +321,7 @@ pub fn recover(
     lifetimes: &CertificateLifetimes,
 ) -> Result<ClusterRecoverySummary, Error> {
     let now = jiff::Timestamp::now();
+    let last_epoch = epoch;
     let epoch = next_epoch(epoch.max(super::fence::known_epoch(data_dir)?), now.as_second());
     let mut masters = masters_before_recovery(data_dir);
     if masters.is_empty() {
@@ -300,16 +344,16 @@ pub fn recover(
         if offline.changed_at_ms > 0 { now.as_millisecond().saturating_sub(offline.changed_at_ms) } else { 0 };
     let revision_bump = revision_bump(Duration::from_millis(u64::try_from(lost_ms).unwrap_or(0)));
     let beginning = recovery::EpochStart { at: offline.next_position(), revision_bump };
-    let mut commands = vec![records::remove_members(&offline.state, Some(member.id), now)];
+    let gap = GapRecord { epoch: last_epoch, revision: offline.state.revision(), until_epoch: epoch };
+    let mut commands =
+        vec![records::remove_members(&offline.state, Some(member.id), true, now), records::record_gap(&gap, now)];
     // What is readable may end before this master joined, and its ID must not be given to another.
     if records::member(&offline.state, member.id).is_none() {
         let record = RaftMemberRecord {
             name: member.name.clone(),
             peer_address: member.peer_address.clone(),
             api_address: member.api_address.clone(),
-            removed: false,
-            joiner: String::new(),
-            memory_bytes: 0,
+            ..RaftMemberRecord::default()
         };
         commands.push(records::register_id(member.id, &record, now));
     }
@@ -330,6 +374,7 @@ pub fn recover(
         node_uid: None,
         revision: state.revision(),
         objects: state.len(),
+        nodes: node_names(&state),
         damaged_files: is_archived.then_some(archive),
     })
 }
@@ -440,6 +485,20 @@ mod tests {
         assert_eq!(next_epoch(1, 1_700_000_000), 1_700_000_000);
         assert_eq!(next_epoch(1_700_000_000, 1_700_000_000), 1_700_000_001, "within a second");
         assert_eq!(next_epoch(1_700_000_000, -5), 1_700_000_001, "the clock is behind");
+    }
+
+    #[test]
+    fn a_state_knows_the_snapshots_of_its_own_past() {
+        let mut state = State::default();
+        let gap = GapRecord { epoch: 1, revision: 50, until_epoch: 7 };
+        state.apply(RaftEntryId::default(), &records::record_gap(&gap, jiff::Timestamp::UNIX_EPOCH));
+        state.discard_history(99);
+        for (epoch, revision, expected) in
+            [(1, 50, true), (1, 51, false), (3, 1, false), (7, 100, true), (7, 101, false), (8, 1, false)]
+        {
+            let saved = SnapshotFileHeader { epoch, revision, ..Default::default() };
+            assert_eq!(is_later_than(&state, 7, &saved), expected, "{epoch} {revision}");
+        }
     }
 
     #[test]

@@ -11,8 +11,8 @@
 //!
 //! Consensus itself detects and repairs an outdated copy.
 //!
-//! A superseded master records the new epoch on disk and stops. The machine's node keeps running
-//! (`Error::needs_repair`).
+//! A superseded master records the new epoch on disk and stops, and the daemon then rejoins it. The machine's node
+//! keeps running (`Error::needs_repair`).
 //!
 //! Members that restart together query each other before they serve, so none can be elected before it has run these
 //! checks.
@@ -109,7 +109,7 @@ pub async fn check_with_peers(consensus: &RaftMemberHandle, peers: &PeerPool, co
             }
             Err(Some(status)) => {
                 if let Some(epoch) = epoch_of(&status).filter(|epoch| *epoch > config.epoch) {
-                    record_superseding_epoch(config, epoch);
+                    record_superseding_epoch(config, epoch, None);
                     return Err(Error::Fenced(superseded_message(
                         &config.data_dir,
                         &config.cluster_id,
@@ -134,6 +134,9 @@ const SUPERSEDED_MARKER_FILE: &str = "overtaken.json";
 #[derive(serde::Serialize, serde::Deserialize)]
 struct StaleEpochMarker {
     epoch: u64,
+    /// The API address of a master of that epoch, if it has named it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    successor: Option<String>,
 }
 
 /// What the marker file says.
@@ -199,6 +202,12 @@ pub fn known_epoch(data_dir: &Path) -> Result<u64, Error> {
     }
 }
 
+/// Returns the API address of the master that has superseded the one of this data directory, if it is recorded.
+pub fn successor(data_dir: &Path) -> Option<String> {
+    let bytes = std::fs::read(data_dir.join(SUPERSEDED_MARKER_FILE)).ok()?;
+    serde_json::from_slice::<StaleEpochMarker>(&bytes).ok()?.successor
+}
+
 /// Removes a damaged marker from a data directory that has entered another epoch. An intact one ends by its number.
 pub(super) fn remove_damaged_marker(data_dir: &Path) -> Result<(), Error> {
     match read_marker(data_dir)? {
@@ -207,9 +216,9 @@ pub(super) fn remove_damaged_marker(data_dir: &Path) -> Result<(), Error> {
     }
 }
 
-fn record_superseding_epoch(config: &Config, epoch: u64) {
+fn record_superseding_epoch(config: &Config, epoch: u64, successor: Option<String>) {
     let path = config.data_dir.join(SUPERSEDED_MARKER_FILE);
-    let written = serde_json::to_vec(&StaleEpochMarker { epoch })
+    let written = serde_json::to_vec(&StaleEpochMarker { epoch, successor })
         .map_err(|cause| cause.to_string())
         .and_then(|bytes| base::fs::replace_private(&path, bytes).map_err(|cause| cause.to_string()));
     if let Err(cause) = written {
@@ -222,7 +231,7 @@ pub async fn wait_until_superseded(peers: &PeerPool, config: &Config) -> String 
     let epoch = peers.highest_epoch().wait_for(|epoch| *epoch > config.epoch).await.map(|epoch| *epoch);
     match epoch {
         Ok(epoch) => {
-            record_superseding_epoch(config, epoch);
+            record_superseding_epoch(config, epoch, peers.successor());
             superseded_message(&config.data_dir, &config.cluster_id, config.epoch, epoch)
         }
         // The sender lives as long as `peers`.
@@ -313,7 +322,7 @@ fn duplicate_message(config: &Config, address: &str) -> String {
 
 fn removed_message(config: &Config) -> String {
     format!(
-        "{} (member {}) was removed from cluster {} (by `hactl cluster remove` or `replace`); {} can no longer be used \
+        "{} (member {}) was removed from cluster {} (by `hactl cluster remove`, `give-up` or `replace`); {} can no longer be used \
          for a master. `hactl cluster replace --data-dir {3}` makes this machine a master again; `hactl cluster leave \
          --force --data-dir {3}` removes its keys and pods. Both keep volume data",
         config.name,
@@ -326,8 +335,9 @@ fn removed_message(config: &Config) -> String {
 fn superseded_message(data_dir: &Path, cluster_id: &str, epoch: u64, now: u64) -> String {
     format!(
         "cluster {cluster_id} moved to epoch {now} without this member, after `hactl cluster recover` or `snapshot \
-         restore`; {} belongs to epoch {epoch} and can no longer be used for a master. `hactl cluster replace \
-         --data-dir {0}` makes this machine a master again, and keeps its node, pods and volumes. If all masters of \
+         restore`; {} belongs to epoch {epoch} and can no longer be used for a master. This machine rejoins by \
+         itself, and keeps its node, pods and volumes. If the log says that it cannot, run `hactl cluster replace \
+         --data-dir {0}`. If all masters of \
          epoch {now} are lost, run `hactl cluster snapshot restore` here, even if you have just done so; without a \
          snapshot of that epoch, run `hactl cluster recover --from-this-member --discard-epoch {now}`",
         data_dir.display()

@@ -323,6 +323,7 @@ mod tests {
                 removed,
                 joiner: nonce_fingerprint(&request(name, "")),
                 memory_bytes: 0,
+                former: None,
             };
             commands.push(records::register_id(id, &member, NOW));
         }

@@ -7,6 +7,7 @@ pub mod copies;
 pub mod epoch;
 mod error;
 pub(crate) mod fence;
+pub(crate) mod former;
 pub(crate) mod hash_check;
 pub(crate) mod heartbeat_relay;
 pub(crate) mod join_checks;

@@ -138,6 +138,7 @@ impl Promoter {
                 removed: false,
                 joiner: String::new(),
                 memory_bytes: 0,
+                former: None,
             };
             let (_, command) = records::registration(&state, &record, Timestamp::now());
             records::check_applied(records::propose(&self.replica, command).await?)?;

@@ -37,6 +37,45 @@ fn newest_snapshot(data_dir: &Path) -> Option<PathBuf> {
     dated.max().map(|(_, path)| path)
 }
 
+/// All keys of a master that it cannot make again.
+pub struct MasterKeys {
+    pub(crate) cas: CaKeySet,
+    pub(crate) data_keys: DataEncryptionKeys,
+}
+
+impl MasterKeys {
+    /// Reads the keys of the master in `data_dir`. Blocks.
+    ///
+    /// # Errors
+    /// Fails if a file is missing or damaged.
+    pub fn read(data_dir: &Path) -> Result<Self, PkiError> {
+        let dir = PkiDir::new(data_dir);
+        let issuers = dir.authorities()?;
+        let next = dir.rotation_keys(CaGeneration::Next)?;
+        let previous = dir.rotation_keys(CaGeneration::Previous)?;
+        let cas = CaKeySet { bundles: issuers.bundles(), keys: issuers.keys_pem(), next, previous };
+        Ok(Self { cas, data_keys: dir.data_keys()? })
+    }
+
+    /// Returns the keys in a snapshot.
+    ///
+    /// # Errors
+    /// Fails if they are malformed.
+    pub fn from_manifest(manifest: &SnapshotManifest) -> Result<Self, Error> {
+        let issuers = authorities(manifest)?;
+        let cas = CaKeySet { bundles: issuers.bundles(), keys: issuers.keys_pem(), next: None, previous: None };
+        Ok(Self { cas, data_keys: DataEncryptionKeys::from_json(&manifest.data_keys)? })
+    }
+
+    /// Returns the CAs that sign.
+    ///
+    /// # Errors
+    /// Fails if their keys and certificates do not match.
+    pub fn issuers(&self) -> Result<CertificateAuthorities, PkiError> {
+        CertificateAuthorities::from_parts(&self.cas.bundles, &self.cas.keys)
+    }
+}
+
 /// Writes all of a master's keys over whatever `dir` holds, damaged or not. It can be repeated. Blocks.
 pub(crate) fn write(dir: &PkiDir, cas: &CaKeySet, data_keys: &DataEncryptionKeys) -> Result<(), PkiError> {
     let issuers = CertificateAuthorities::from_parts(&cas.bundles, &cas.keys)?;

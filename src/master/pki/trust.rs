@@ -441,7 +441,7 @@ fn fingerprint(bundle: &str, what: &str) -> Result<String, PkiError> {
 }
 
 /// Reads the signing CAs and the CAs for API serving certificates from disk.
-pub(super) fn read_cas(dir: &PkiDir) -> Result<(Arc<CertificateAuthorities>, Arc<CertificateAuthorities>), PkiError> {
+pub(crate) fn read_cas(dir: &PkiDir) -> Result<(Arc<CertificateAuthorities>, Arc<CertificateAuthorities>), PkiError> {
     let signing_cas = Arc::new(dir.authorities()?);
     let serving_cas = match dir.rotation_keys(CaGeneration::Previous)? {
         Some(keys) => Arc::new(CertificateAuthorities::from_parts(&signing_cas.bundles(), &keys)?),

@@ -214,6 +214,7 @@ fn target(node: &str, write: &Write) -> (&'static str, Key) {
         Write::VolumeGone(_) => ("delete", VOLUMES.key("", "")),
         Write::SpareCopy(copy) => ("update", WORKLOAD_IMAGES.key("", &copy.workload)),
         Write::StrayPods(_) => ("update", super::reports::key("")),
+        Write::VolumeFolders(_) => ("update", super::volume_folders::key("")),
         Write::Event(_) => ("create", EVENTS.key(WriteClass::for_write(write).namespace(), "")),
     }
 }

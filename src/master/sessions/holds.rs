@@ -80,7 +80,7 @@ impl WriterHolds {
         let node = self.silent_node.as_ref()?;
         Some(format!(
             "Waiting for node {node}, which has not reported since the restore or recovery and may still write to the \
-             same storage. If that machine is off, run `kubectl delete node {node}`"
+             same storage. If that machine is off, run `hactl cluster give-up {node}`"
         ))
     }
 }

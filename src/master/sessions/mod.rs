@@ -39,6 +39,7 @@ mod streams;
 pub(crate) mod tests;
 mod transitions;
 mod usage;
+pub(crate) mod volume_folders;
 mod volumes;
 mod writes;
 

@@ -67,7 +67,7 @@ impl<'a> WriteClass<'a> {
                 return Self::Node;
             }
             // Tenants cause these, so they must not use up the rate of the Node's status.
-            Write::SpareCopy(_) | Write::StrayPods(_) => "",
+            Write::SpareCopy(_) | Write::StrayPods(_) | Write::VolumeFolders(_) => "",
             Write::ClaimExpansion(claim) => &claim.namespace,
             Write::Event(json) => {
                 // A malformed Event is charged to the Node, and rejected when it is admitted.

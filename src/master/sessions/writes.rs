@@ -154,7 +154,7 @@ impl SessionManager {
             NodeWrite::PodGone(_) | NodeWrite::Mirror(_) => (&*builtin::POD, "", &[Create, Update, Delete]),
             NodeWrite::VolumeGone(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update, Delete]),
             NodeWrite::VolumeCreated(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update]),
-            NodeWrite::SpareCopy(_) | NodeWrite::StrayPods(_) => return false,
+            NodeWrite::SpareCopy(_) | NodeWrite::StrayPods(_) | NodeWrite::VolumeFolders(_) => return false,
             NodeWrite::Event(_) => (&*builtin::EVENT, "", &[Create, Update]),
         };
         let state = self.state();
@@ -405,6 +405,7 @@ async fn admit_request(
         NodeWrite::VolumeCreated(volume) => volumes::volume_created(state, node, volume, cx)?,
         NodeWrite::SpareCopy(copy) => control::images::report(state, node, (&copy.workload, copy.revision), copy.held),
         NodeWrite::StrayPods(report) => return super::reports::record(state, (node, uid), report, cx.now),
+        NodeWrite::VolumeFolders(list) => return super::volume_folders::record(state, (node, uid), list, cx.now),
         NodeWrite::CsiDrivers(drivers) => volumes::csi_drivers(state, (node, uid), drivers, rejected_part, cx)?,
         NodeWrite::VolumesInUse(names) => volumes::volumes_in_use(state, (node, uid), names)?,
         NodeWrite::ClaimExpansion(expansion) => volumes::claim_expansion(state, node, expansion, cx)?,

@@ -139,7 +139,7 @@ impl Channel {
 
 /// Waits until the applied state is as recent as the leader's. A new master replays the log from its start, and must
 /// not trust an identity provider again that was removed long ago.
-async fn catch_up(replica: &Replica) {
+pub(crate) async fn catch_up(replica: &Replica) {
     while replica.read().await.is_err() {
         tokio::time::sleep(READ_RETRY_DELAY).await;
     }

@@ -18,14 +18,14 @@ use prost::Message;
 use state::{State, StateLoader};
 
 use super::format::{SnapshotChunkTotals, SnapshotFileHeader, SnapshotFileReader, SnapshotFileWriter};
-use super::key::{self, SnapshotRecoveryKey};
+use super::key::{self, MasterKey, SnapshotRecoveryKey};
 use crate::Error;
 
 /// Size at which a batch of state rows is written as one item, in bytes.
 const ROW_BATCH_BYTES: usize = 256 << 10;
 /// Maximum size of one snapshot item, in bytes. A row holds one object, which is at most a few MiB.
 const MAX_ITEM_BYTES: u32 = 64 << 20;
-/// Maximum size of the age header, in bytes. With one recipient it has a few hundred, and age sets no limit.
+/// Maximum size of the age header, in bytes. With two recipients it has a few hundred, and age sets no limit.
 const MAX_AGE_HEADER_BYTES: u64 = 4096;
 /// The start of the last line of an age header.
 const AGE_HEADER_END: &[u8] = b"\n--- ";
@@ -119,7 +119,8 @@ pub fn write<W: Write>(
         key::recipient(&header.recipient).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     let mut state = state.clone();
     state.discard_history(0);
-    let encryptor = age::Encryptor::with_recipients(std::iter::once(&recipient as &dyn age::Recipient))
+    let recipients = [recipient, MasterKey::derive(&manifest.master_secrets).to_public()];
+    let encryptor = age::Encryptor::with_recipients(recipients.iter().map(|one| one as &dyn age::Recipient))
         .map_err(io::Error::other)?;
     let mut out = encryptor.wrap_output(SnapshotFileWriter::begin(out, header)?)?;
     let manifest = SnapshotManifest { header_sha256: header.digest(), ..manifest };
@@ -185,24 +186,44 @@ pub struct DecryptedSnapshot {
 /// # Errors
 /// Fails if the file is encrypted to another key, is corrupt or is not authentic.
 pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot, Error> {
-    let invalid = |what: String| Error::Invalid(what);
-    let mut reader = SnapshotFileReader::begin(input).map_err(|error| invalid(error.to_string()))?;
-    let header = reader.header().clone();
-    let header_digest = reader.header_digest();
-    if header.recipient != key.recipient() {
-        return Err(invalid(format!(
+    let reader = SnapshotFileReader::begin(input).map_err(|error| Error::Invalid(error.to_string()))?;
+    if reader.header().recipient != key.recipient() {
+        return Err(Error::Invalid(format!(
             "the snapshot is encrypted to {}, this recovery key is that of {}: give the key that was current when it was saved",
-            header.recipient,
+            reader.header().recipient,
             key.recipient()
         )));
     }
-    let undecryptable =
-        |error: &dyn std::fmt::Display| invalid(format!("it cannot be decrypted with this recovery key: {error}"));
+    let opened = decrypt(reader, std::slice::from_ref(&key.0), Some(&key.authentication_key()))?;
+    opened.ok_or_else(|| Error::Invalid("it cannot be decrypted with this recovery key".into()))
+}
+
+/// Like [`open`], with the key of a master. Returns `None` if the file is not encrypted to it.
+///
+/// # Errors
+/// Fails if the file is corrupt.
+pub fn open_on_master(input: &mut dyn Read, key: &MasterKey) -> Result<Option<DecryptedSnapshot>, Error> {
+    let reader = SnapshotFileReader::begin(input).map_err(|error| Error::Invalid(error.to_string()))?;
+    decrypt(reader, &key.0, None)
+}
+
+/// Returns `None` if none of the `identities` fits. One whose public key is known needs an `authentication` key.
+fn decrypt(
+    mut reader: SnapshotFileReader<&mut dyn Read>,
+    identities: &[impl age::Identity],
+    authentication: Option<&key::AuthenticationKey>,
+) -> Result<Option<DecryptedSnapshot>, Error> {
+    let invalid = |what: String| Error::Invalid(what);
+    let header = reader.header().clone();
+    let header_digest = reader.header_digest();
+    let undecryptable = |error: &dyn std::fmt::Display| invalid(format!("it cannot be decrypted: {error}"));
     let damaged = |error: io::Error| invalid(format!("its content is damaged: {error}"));
     let encrypted = limit_age_header(&mut reader).map_err(damaged)?;
     let decryptor = age::Decryptor::new(encrypted).map_err(|error| undecryptable(&error))?;
-    let plain =
-        decryptor.decrypt(std::iter::once(&key.0 as &dyn age::Identity)).map_err(|error| undecryptable(&error))?;
+    let plain = match decryptor.decrypt(identities.iter().map(|one| one as &dyn age::Identity)) {
+        Err(age::DecryptError::NoMatchingKeys) => return Ok(None),
+        plain => plain.map_err(|error| undecryptable(&error))?,
+    };
     let mut plain = BufReader::with_capacity(128 << 10, plain);
 
     let Some(ItemKind::Manifest(manifest)) = read_item(&mut plain).map_err(damaged)? else {
@@ -211,7 +232,7 @@ pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<Decrypted
     if manifest.header_sha256 != header_digest.as_ref() {
         return Err(invalid("its header was exchanged: it is not the one its content was written under".into()));
     }
-    if !key.authentication_key().verifies(&manifest.header_sha256, &manifest.header_hmac) {
+    if authentication.is_some_and(|key| !key.verifies(&manifest.header_sha256, &manifest.header_hmac)) {
         return Err(invalid("it is forged: the cluster of this recovery key did not save it".into()));
     }
 
@@ -243,7 +264,7 @@ pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<Decrypted
     if state.revision() != header.revision || format!("{:032x}", state.hash()) != header.state_hash {
         return Err(invalid("its state is not the one its header names".into()));
     }
-    Ok(DecryptedSnapshot { header, manifest, state, totals })
+    Ok(Some(DecryptedSnapshot { header, manifest, state, totals }))
 }
 
 /// Returns the whole input, provided that its age header ends within [`MAX_AGE_HEADER_BYTES`].
@@ -398,6 +419,15 @@ mod tests {
             std::fs::write(path, saved(&State::default(), &key)).expect("write");
         }
         open(&mut read().as_slice(), &key).expect("readable");
+    }
+
+    #[test]
+    fn only_a_master_with_the_same_authorities_opens_it_without_the_recovery_key() {
+        let file = saved(&fixture_state(), &SnapshotRecoveryKey::generate());
+        for (secrets, opens) in [(&b"[]"[..], true), (b"[\"other\"]", false)] {
+            let opened = open_on_master(&mut file.as_slice(), &MasterKey(vec![MasterKey::derive(secrets)]));
+            assert_eq!(opened.expect("intact").is_some(), opens);
+        }
     }
 
     #[test]

@@ -1,18 +1,24 @@
 //! The recovery key, to which snapshot files are encrypted. The administrator keeps the private key, in the format of
 //! `age-keygen`. The cluster stores the public key and an [`AuthenticationKey`], neither of which decrypts anything.
+//! A file is also encrypted to the [`MasterKey`], so that an intact master needs no recovery key.
 #![expect(deprecated, reason = "a post-quantum key would be a new snapshot format, and need a recent `age-keygen`")]
 
+use std::path::Path;
 use std::str::FromStr;
 
 use age::secrecy::ExposeSecret;
 use age::x25519::{Identity, Recipient};
 use ring::hmac;
+use rpc::pki::PkiDir;
+use rpc::pki::files::CaGeneration;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
 /// The context of the derivation of an [`AuthenticationKey`]. It is part of the snapshot format.
 const AUTHENTICATION_CONTEXT: &[u8] = b"hactl snapshot authentication v1";
+/// The same for a [`MasterKey`].
+const MASTER_KEY_CONTEXT: &[u8] = b"hactl snapshot master key v1";
 
 /// The private age key that decrypts a cluster's snapshot files.
 pub struct SnapshotRecoveryKey(pub(super) Identity);
@@ -76,6 +82,31 @@ impl SnapshotRecoveryKey {
 impl std::fmt::Debug for SnapshotRecoveryKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "SnapshotRecoveryKey({}, secret withheld)", self.recipient())
+    }
+}
+
+/// The age keys with which a master opens the snapshots that its cluster has saved under its present CAs.
+///
+/// Each is derived from the private keys of the CAs, so it tells a thief of those nothing new, and ends with their
+/// rotation. Its public key is as secret, and an age file does not show it. A file that opens is therefore authentic.
+pub struct MasterKey(pub(super) Vec<Identity>);
+
+impl MasterKey {
+    /// Reads the keys of the master in `data_dir`. Returns `None` if it has no readable CAs. Blocks.
+    pub fn read(data_dir: &Path) -> Option<Self> {
+        let dir = PkiDir::new(data_dir);
+        let signing = dir.authorities().ok()?.keys_pem();
+        let previous = dir.rotation_keys(CaGeneration::Previous).ok().flatten();
+        let secrets = std::iter::once(signing).chain(previous).filter_map(|keys| serde_json::to_vec(&keys).ok());
+        Some(Self(secrets.map(|secrets| Self::derive(&secrets)).collect()))
+    }
+
+    /// Derives a key from the `master_secrets` of a snapshot's manifest: HKDF-Extract (RFC 5869) with SHA-256.
+    pub(super) fn derive(master_secrets: &[u8]) -> Identity {
+        let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, MASTER_KEY_CONTEXT), master_secrets);
+        let prefix = bech32::Hrp::parse_unchecked("age-secret-key-");
+        let text = bech32::encode_upper::<bech32::Bech32>(prefix, secret.as_ref()).expect("32 bytes fit");
+        Identity::from_str(&text).expect("any 32 bytes are an X25519 key")
     }
 }
 

@@ -47,12 +47,12 @@ impl std::fmt::Display for SnapshotLocation {
 }
 
 impl SnapshotLocation {
-    /// Parses a path, or an `s3://` URL whose `AWS_…` variables are in the environment. Blocks briefly.
+    /// Parses a path or an `s3://` URL, like [`SnapshotDestination::from_argument`]. Blocks briefly.
     ///
     /// # Errors
     /// Fails if the text names a folder or is another URL, or if the AWS settings are invalid.
-    pub fn parse(text: &str) -> Result<Self, Error> {
-        match SnapshotDestination::from_argument(text)? {
+    pub fn parse(text: &str, data_dir: &Path) -> Result<Self, Error> {
+        match SnapshotDestination::from_argument(text, data_dir)? {
             SnapshotDestination::Directory(path) if !path.is_dir() => Ok(Self::File(path)),
             SnapshotDestination::ObjectStore { store, folder, url, .. }
                 if !folder.as_ref().is_empty() && !url.ends_with('/') =>

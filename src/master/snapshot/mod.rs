@@ -1,9 +1,9 @@
-//! Snapshot files: a backup of the whole cluster in one file, which only the recovery key can decrypt. They are
-//! unrelated to Raft snapshots (`consensus`), with which members bring each other up to date.
+//! Snapshot files: a backup of the whole cluster in one file, which only the recovery key or a master can decrypt. They
+//! are unrelated to Raft snapshots (`consensus`), with which members bring each other up to date.
 //!
 //! - [`mod@format`]: the container format and its checksums, readable without a key.
 //! - [`content`]: the encrypted content, written from a state and read back into one.
-//! - [`key`]: the recovery key, and the authentication key that is derived from it.
+//! - [`key`]: the recovery key, the authentication key that is derived from it, and the masters' own key.
 //! - [`target`]: the destinations to which `operations::backup` saves snapshots.
 //! - [`location`]: one saved snapshot, which is read from a file or a bucket.
 
@@ -11,13 +11,14 @@ pub mod content;
 pub mod format;
 pub mod key;
 pub mod location;
+pub(crate) mod login;
 pub(crate) mod s3;
 pub(crate) mod source;
 pub mod target;
 
-pub use content::{DecryptedSnapshot, SnapshotManifest, check, open, read_header};
+pub use content::{DecryptedSnapshot, SnapshotManifest, check, open, open_on_master, read_header};
 pub use format::{SnapshotChunkTotals, SnapshotFileHeader};
-pub use key::SnapshotRecoveryKey;
+pub use key::{MasterKey, SnapshotRecoveryKey};
 pub use location::SnapshotLocation;
 pub use target::{AutoSnapshotConfig, SnapshotDestination};
 

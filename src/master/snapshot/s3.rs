@@ -11,7 +11,7 @@ use std::time::Duration;
 use cloud::environment::CloudEnvironmentVariables;
 use control::object::reserved;
 use http_body_util::BodyExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::{
     ClientOptions, HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
@@ -23,8 +23,12 @@ use rpc::web;
 use crate::Error;
 use crate::settings::secrets::Values;
 
-/// Timeout for one S3 request.
+/// Timeout for one S3 request, in addition to the time that its body takes at [`MIN_BYTES_PER_SECOND`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The slowest rate at which one request may be sent. An upload sends two at a time, so it needs 131 kbit/s.
+pub(crate) const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
+/// AWS's variable that turns the checksums of uploads off, with the value `when_required`.
+const CHECKSUMS: &str = "AWS_REQUEST_CHECKSUM_CALCULATION";
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 const MAX_RETRIES: usize = 3;
 /// Size after which the rest of an error response is not read.
@@ -35,7 +39,7 @@ const MAX_MESSAGE_BYTES: usize = 400;
 /// The Secret in `kube-system` with the `AWS_…` variables for `snapshot-dir`.
 const SECRET: &str = reserved::SNAPSHOT_S3.name();
 /// The keys that [`SECRET`] may have. None makes a master read a file or send its own credentials.
-const SECRET_KEYS: [&str; 8] = [
+const SECRET_KEYS: [&str; 9] = [
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_SESSION_TOKEN",
@@ -44,6 +48,7 @@ const SECRET_KEYS: [&str; 8] = [
     "AWS_ALLOW_HTTP",
     "AWS_SERVER_SIDE_ENCRYPTION",
     "AWS_SSE_KMS_KEY_ID",
+    CHECKSUMS,
 ];
 
 pub(super) fn from_secret(secret: &Values) -> Result<AmazonS3Builder, Error> {
@@ -54,8 +59,8 @@ pub(super) fn from_secret(secret: &Values) -> Result<AmazonS3Builder, Error> {
         }
     }
 
-    let mut settings = AmazonS3Builder::new();
-    for (key, value) in secret {
+    let mut settings = new_settings(secret.get(CHECKSUMS).map(String::as_str));
+    for (key, value) in secret.iter().filter(|(key, _)| *key != CHECKSUMS) {
         if !SECRET_KEYS.contains(&key.as_str()) {
             return Err(invalid(format!("has the key {key}, which is none of {}", SECRET_KEYS.join(", "))));
         }
@@ -64,6 +69,15 @@ pub(super) fn from_secret(secret: &Values) -> Result<AmazonS3Builder, Error> {
         settings = settings.with_config(key, value);
     }
     Ok(settings)
+}
+
+/// Returns the settings of a client whose uploads carry checksums, without which a bucket with object lock rejects
+/// them. `checksums` is the value of [`CHECKSUMS`], for servers that do not know them.
+fn new_settings(checksums: Option<&str>) -> AmazonS3Builder {
+    if checksums.is_some_and(|when| when.eq_ignore_ascii_case("when_required")) {
+        return AmazonS3Builder::new();
+    }
+    AmazonS3Builder::new().with_checksum_algorithm(Checksum::SHA256)
 }
 
 /// Checks that the value of a variable fits into a URL or a header, because object_store panics otherwise. Returns the
@@ -128,7 +142,7 @@ fn endpoint(settings: &AmazonS3Builder) -> Result<String, Error> {
 
 fn from_environment(environment: &CloudEnvironmentVariables) -> Result<AmazonS3Builder, Error> {
     check_environment(environment)?;
-    let mut settings = AmazonS3Builder::new();
+    let mut settings = new_settings(environment.first(&[CHECKSUMS]));
     // These include object_store's own variables, such as those for server-side encryption. Its `from_env` would take
     // an empty variable for a value.
     for (name, _) in std::env::vars_os() {
@@ -222,8 +236,9 @@ struct S3HttpService(web::Client);
 #[async_trait::async_trait]
 impl HttpService for S3HttpService {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let sending_time = Duration::from_secs(request.body().content_length() as u64 / MIN_BYTES_PER_SECOND);
         let request = request.map(|body| body.map_err(std::io::Error::other).boxed());
-        let response = self.0.send(request).await.map_err(|error| {
+        let response = self.0.upload(request, sending_time).await.map_err(|error| {
             let kind = match error {
                 web::Error::Invalid(_) => HttpErrorKind::Unknown,
                 web::Error::Connect { .. } => HttpErrorKind::Connect,

@@ -133,7 +133,7 @@ fn even_count(members: &[pb::MemberStatus]) -> Option<Problem> {
     }
 
     let message = format!("{voters} voting masters tolerate only as many failures as {} would", voters - 1);
-    let remedy = "Add one, or remove one that is permanently lost (`hactl cluster remove NAME`)";
+    let remedy = "Add one, or give up one that is permanently lost (`hactl cluster give-up NAME`)";
     Some(Problem::new(Code::EvenMasterCount, message, remedy))
 }
 

@@ -48,6 +48,7 @@ use self::masters::{Survey, has_reachable_quorum};
 pub use self::nodes::node_summaries;
 use crate::check::Check;
 use crate::config::Config;
+use crate::membership::former;
 use crate::oidc::Authenticator;
 use crate::peers::members::{Members, STATUS_TIMEOUT};
 use crate::pki::keyring::EncryptionKeyring;
@@ -127,6 +128,8 @@ impl Reporter {
             write_committed,
             members: survey.members,
             nodes,
+            removed_masters: former::removed_names(&state),
+            awaited_masters: former::awaited(&state).into_iter().map(|(_, master)| master.name).collect(),
             automatic_snapshots: Some(crate::status::snapshots::status(&self.config, &state)),
             ..Default::default()
         };
@@ -249,6 +252,8 @@ impl Reporter {
             problems.extend(store::problems(&state, &cluster_settings));
             problems.extend(crate::quarantine::problems(&state));
             problems.extend(writers::problems(&state, epoch));
+            problems.extend(former::problems(&state));
+            problems.extend(sessions::volume_folders::problems(&state));
             problems.extend(sessions::rollback::problem(&state, epoch));
             problems.extend(control::aggregation::availability::problems(&state));
             problems.extend(control::diagnosis::replacements(&state, &settings));

@@ -97,6 +97,7 @@ mod tests {
                 removed,
                 joiner: String::new(),
                 memory_bytes: mib * MIB,
+                former: None,
             };
             puts.push(records::put(records::member_key(id), &member, removed, now));
         }

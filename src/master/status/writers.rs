@@ -9,7 +9,6 @@ use control::object::header::{NodeHeader, PodHeader};
 use control::object::record;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use objects::sharing::SharingMode;
-use objects::typed::items;
 use problem::{Code, Problem, Subject};
 use state::resource::{CLAIMS, PODS};
 use state::{Key, Record, State};
@@ -82,9 +81,7 @@ fn is_reporting(state: &State, name: &str, epoch: u64) -> bool {
 }
 
 fn runs_container(pod: &Record) -> bool {
-    let Some(status) = record::decode_or_skip::<Pod>(pod).and_then(|pod| pod.status) else { return false };
-    let mut containers = items(&status.container_statuses).iter().chain(items(&status.init_container_statuses));
-    containers.any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
+    record::decode_or_skip::<Pod>(pod).is_some_and(|pod| control::object::query::runs_container(&pod))
 }
 
 fn has_single_writer(claim: &Record) -> bool {

@@ -66,7 +66,7 @@ pub struct JoinTokenRecord {
 }
 
 /// The registry entry of a Raft member ID that was allocated, including the IDs of removed members.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMemberRecord {
     /// The master's name.
     pub name: String,
@@ -82,6 +82,18 @@ pub struct RaftMemberRecord {
     /// The memory that the master may use, in bytes; 0 until it has stored it. See [`control::object::master_memory`].
     #[serde(default)]
     pub memory_bytes: u64,
+    /// Set if a restore or a recovery has removed the member, which may not know that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<Former>,
+}
+
+/// What the cluster expects of a master of an earlier epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Former {
+    /// It should rejoin.
+    Awaited,
+    /// An operator has declared its machine lost.
+    GivenUp,
 }
 
 /// What the cluster knows of its recovery key.
@@ -109,6 +121,9 @@ pub struct AutomaticSnapshotRecord {
     /// The URL of the S3 server that holds that file. Empty for Amazon S3 and for a directory.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub endpoint: String,
+    /// A fingerprint of the cluster's keys when that file was saved. A change of keys makes the next one due.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub keys: String,
 }
 
 /// The gRPC error returned when an internal record cannot be read or written.
@@ -253,13 +268,47 @@ pub fn register_id(id: u64, member: &RaftMemberRecord, now: jiff::Timestamp) -> 
 }
 
 /// Returns a command that marks all members except `keep` as removed. Used offline, during a restore or recovery.
-pub fn remove_members(state: &State, keep: Option<u64>, now: jiff::Timestamp) -> Command {
-    let kept = keep.map(member_key);
-    let ops = state.list(MEMBERS, None).filter(|(key, _)| Some(*key) != kept.as_ref()).filter_map(|(key, record)| {
-        let current = RaftMemberRecord { removed: true, ..spec(record)? };
-        Some(StoreTransactionOp::put(put(key.clone(), &current, true, now)))
+/// Unless they `are_awaited`, the new epoch has nothing to do with any former master.
+pub fn remove_members(state: &State, keep: Option<u64>, are_awaited: bool, now: jiff::Timestamp) -> Command {
+    let others = members(state).into_iter().filter(|(id, _)| Some(*id) != keep);
+    let ops = others.map(|(id, record)| {
+        let former = if record.removed { record.former } else { Some(Former::Awaited) };
+        let removed = RaftMemberRecord { removed: true, former: former.filter(|_| are_awaited), ..record };
+        StoreTransactionOp::put(put(member_key(id), &removed, true, now))
     });
     Command { ops: ops.collect(), time_ms: now.as_millisecond(), ..Command::default() }
+}
+
+/// Records that the former master `id` is no longer awaited.
+///
+/// # Errors
+/// Fails if the leader cannot be reached.
+pub async fn give_up_former(replica: &Replica, id: u64, now: jiff::Timestamp) -> Result<(), Status> {
+    let Some(record) = member(&replica.local_state(), id) else { return Ok(()) };
+    let given_up = RaftMemberRecord { former: Some(Former::GivenUp), ..record };
+    check_applied(propose(replica, command(Vec::new(), put(member_key(id), &given_up, true, now), now)).await?)
+}
+
+/// The changes that a restore or a recovery has lost without a trace: those after a revision of an epoch, until the
+/// epoch `until_epoch` began.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct GapRecord {
+    /// The epoch of the last state before the gap.
+    pub epoch: u64,
+    /// The revision of that state.
+    pub revision: state::Revision,
+    /// The epoch that continued from that state.
+    pub until_epoch: u64,
+}
+
+/// Returns the last gap in the cluster's history, if it has one.
+pub fn gap(state: &State) -> Option<GapRecord> {
+    spec(state.get(&RECOVERY.key("", "gap"))?)
+}
+
+/// Returns the command that records a gap.
+pub fn record_gap(gap: &GapRecord, now: jiff::Timestamp) -> Command {
+    command(Vec::new(), put(RECOVERY.key("", "gap"), gap, false, now), now)
 }
 
 fn recovery_key() -> Key {
@@ -444,6 +493,7 @@ mod tests {
             removed: false,
             joiner: String::new(),
             memory_bytes: 0,
+            former: None,
         };
         let (id, command) = registration(&stale, &member, jiff::Timestamp::UNIX_EPOCH);
         replica.propose(command).await.expect("registered");

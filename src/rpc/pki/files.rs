@@ -43,6 +43,7 @@ pub const NODE: &str = "node";
 const SKIPPED_TIME: &str = "skipped-time.json";
 
 const DATA_KEYS: &str = "data-keys.sealed";
+const BUCKET_LOGIN: &str = "bucket-login.sealed";
 const ISSUERS: &str = "issuers.sealed";
 const SEAL_KEY: &str = "seal.key";
 /// The last line of a private key in PEM.
@@ -249,6 +250,29 @@ impl PkiDir {
     /// Fails if the file is missing, or cannot be read or decrypted.
     pub fn data_keys(&self) -> Result<DataEncryptionKeys, PkiError> {
         DataEncryptionKeys::from_json(&self.decrypt(DATA_KEYS)?)
+    }
+
+    /// Keeps the login of the snapshots' bucket, encrypted with this machine's own key, or forgets it.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written or removed.
+    pub fn write_bucket_login(&self, login: Option<&[u8]>) -> Result<(), PkiError> {
+        let Some(login) = login else {
+            let path = self.0.join(BUCKET_LOGIN);
+            return match fs::remove_file(&path) {
+                Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(PkiError::File { path, source }),
+                _ => Ok(()),
+            };
+        };
+        self.write(BUCKET_LOGIN, &self.read_encryption_key()?.encrypt(login)?)
+    }
+
+    /// Reads what [`Self::write_bucket_login`] has kept.
+    ///
+    /// # Errors
+    /// Fails if the file is missing, or cannot be read or decrypted.
+    pub fn bucket_login(&self) -> Result<Vec<u8>, PkiError> {
+        self.decrypt(BUCKET_LOGIN)
     }
 
     /// Reads the certificate authorities with their signing keys.

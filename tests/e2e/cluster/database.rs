@@ -213,7 +213,7 @@ impl<'a> Database<'a> {
         self.await_commits(self.commits()?.len(), Some(session))?;
         let newer_session = self.session()?;
 
-        self.lab.restore_snapshot(&first)?;
+        self.lab.restore_only_snapshot(&first)?;
         for master in others {
             self.lab.machine(master)?.replace_master()?;
         }

@@ -183,11 +183,7 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     restart(&a);
     wait_for_data(&a);
     assert!(kubectl.try_run("get configmap undone", &[]).expect_err("undone").contains("not found"));
-    for (machine, voters) in [(&b, 2), (&c, 3)] {
-        succeeds(machine, &["cluster", "replace", "--no-start"]);
-        restart(machine);
-        wait_for_voters(&a, voters);
-    }
+    wait_for_voters(&a, 3);
     wait_for_data(&c);
     assert_eq!(running([&a, &b, &c]), before, "no container was restarted by the restore");
 
@@ -198,9 +194,7 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     wait_for_voters(&b, 1);
     [&a, &c].into_iter().for_each(TestMachine::run_again);
     wait_for_data(&b);
-    succeeds(&a, &["cluster", "replace", "--no-start"]);
-    restart(&a);
-    wait_for_voters(&b, 2);
+    wait_for_voters(&b, 3);
     wait_for_data(&a);
     assert_eq!(running([&a, &b, &c]), before, "no container was restarted by the recovery");
 

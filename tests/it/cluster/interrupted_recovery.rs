@@ -8,7 +8,7 @@ use kube::api::{Api, PostParams};
 use lab::Lab;
 
 use crate::cluster::replication::{config_map, list_all_objects};
-use crate::support::{HACTL, LocalTestCluster, eventually, text};
+use crate::support::{HACTL, LocalTestCluster, text};
 
 const CONFIG_MAP_COUNT: usize = 12;
 /// An upper bound on the number of disk operations of the commands under test.
@@ -162,62 +162,6 @@ async fn an_interrupted_command_is_not_completed_while_other_masters_serve() {
     }
     local.ok(&["cluster", "replace", "--data-dir", &dir]);
     local.serves(&follower).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restore_in_place_rejects_other_issuers_while_masters_answer() {
-    let local = LocalTestCluster::up(3, 0);
-    let file = path(&local.dir().join("all.snapshot"));
-    let key = path(&local.dir().join("recovery.key"));
-    local.ok(&["cluster", "snapshot", "save", &file]);
-    local.ok(&["cluster", "certs", "rotate-issuers"]);
-    let data_dir = local.dir().join("master-1");
-    let dir = path(&data_dir);
-    let restore = ["cluster", "snapshot", "restore", &file, "--recovery-key-file", &key, "--yes", "--data-dir", &dir];
-    let rejected = local.fails(&restore);
-    assert!(rejected.contains("stop hactl there first") && rejected.contains("must rejoin"), "{rejected}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restore_is_rejected_where_the_serving_masters_would_not_notice_it() {
-    const UNNOTICED: &str = "would not notice the restore";
-    let local = LocalTestCluster::up(3, 0);
-    let file = path(&local.dir().join("all.snapshot"));
-    let key = path(&local.dir().join("recovery.key"));
-    local.ok(&["cluster", "snapshot", "save", &file]);
-    let restore = ["cluster", "snapshot", "restore", &file, "--recovery-key-file", &key, "--yes", "--data-dir"];
-    let [first, second, node] = ["master-1", "master-2", "node"].map(|name| path(&local.dir().join(name)));
-
-    // On a machine that is only a node. It needs no Docker for this.
-    let created = local.ok(&["cluster", "token", "create", "--node", "-o", "json"]);
-    let created: serde_json::Value = serde_json::from_str(&created).expect("JSON");
-    let mut process = Command::new(HACTL)
-        .args(["cluster", "join", &local.address("master-1"), "--foreground", "--node-name", "worker"])
-        .args(["--token", created["token"].as_str().expect("a token"), "--data-dir", &node])
-        .args(["--docker-host", "unix:///nonexistent/docker.sock", "--ignore-preflight-errors=all"])
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("run hactl");
-    eventually("the node has joined", || Path::new(&node).join("hactl.json").metadata());
-    let on_node = local.hactl(&[&restore[..], &[&node]].concat());
-    local.ok(&["cluster", "leave", "--force", "--data-dir", &node]);
-    process.wait().expect("it was stopped");
-    let rejected = text(&on_node.stderr);
-    assert!(rejected.contains(UNNOTICED) && rejected.contains("only a node"), "{on_node:?}");
-
-    // On a master that moves to another address.
-    let rejected = local.fails(&[&restore[..], &[&first, "--advertise", "127.0.0.2"]].concat());
-    assert!(rejected.contains(UNNOTICED) && rejected.contains(&local.address("master-2")), "{rejected}");
-
-    // On a second master, after the first restore.
-    local.ok(&[&restore[..], &[&first]].concat());
-    let rejected = local.fails(&[&restore[..], &[&second]].concat());
-    assert!(rejected.contains(UNNOTICED) && rejected.contains(&local.address("master-1")), "{rejected}");
-    assert!(rejected.contains("hactl cluster replace"), "{rejected}");
-    local.ok(&["cluster", "replace", "--data-dir", &second]);
-    local.serves("master-2").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -55,11 +55,10 @@ async fn leadership_moves_a_lost_database_is_replaced_and_a_master_is_removed() 
         api.create(&PostParams::default(), &config_map(&format!("kept-{number}"), "1")).await.expect("create");
     }
 
-    // A healthy master cannot be replaced, either locally or from another machine. One with a slow disk can.
+    // A healthy master is not replaced, either locally or from another machine. One with a slow disk can.
     wait_until_healthy(&local);
-    let rejected = replace(&local, "master-2", &[]);
-    assert!(!rejected.status.success());
-    assert!(text(&rejected.stderr).contains("is running and healthy"), "{}", text(&rejected.stderr));
+    let needless = replace(&local, "master-2", &[]);
+    assert!(needless.status.success() && text(&needless.stderr).contains("nothing to replace"), "{needless:?}");
     local.serves("master-2").await;
     assert_eq!(local.log("master-2").matches("master stopped").count(), 0, "it was left alone");
     local.ok(&["local", "kill", "master-2"]);

@@ -79,7 +79,7 @@ async fn a_rejected_recovery_leaves_the_master_running() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recovery_from_one_survivor_fences_the_other_masters() {
+async fn the_other_masters_rejoin_after_a_recovery_from_one_survivor() {
     let local = LocalTestCluster::up(3, 0);
     write(&local, "local", 0..20).await;
     let before = list_all_objects(&local.client("local").await).await;
@@ -133,22 +133,20 @@ async fn recovery_from_one_survivor_fences_the_other_masters() {
     let revision: u64 = created.metadata.resource_version.expect("a revision").parse().expect("a number");
     assert!(revision > 1_000_000_000, "{revision}");
 
-    // Together, the other masters would be a quorum of the previous epoch.
-    for old in [&leader, &third] {
-        let error = local.fails(&["local", "start", old]);
-        assert!(error.contains("moved to epoch"), "{error}");
-    }
-    for old in [&leader, &third] {
-        eventually(&format!("{old} is refused"), || {
-            let log = local.log(old);
-            let reported = log.contains("moved to epoch") && log.contains("hactl cluster replace --data-dir");
-            let pid = &local.status()["masters"].as_array().expect("masters").clone();
-            let dead = pid.iter().any(|one| one["name"] == **old && one["pid"].is_null());
-            if reported && dead { Ok(()) } else { Err(log) }
-        });
-    }
-    // One master rejoins with its data directory, and the other without.
+    let problems = local.fails(&["cluster", "status", "--strict"]);
+    let absent = text(&local.hactl(&["cluster", "status"]).stdout);
+    assert!(
+        [&leader, &third].iter().all(|old| absent.contains(&format!("{old} has not rejoined"))),
+        "{problems} {absent}"
+    );
+
+    // One master rejoins by itself, and keeps its database. The other has lost its data directory.
+    local.ok(&["local", "start", &leader]);
+    assert!(local.wait_for_log(&leader, "rejoined the cluster").contains("moved to epoch"));
     local.ok(&["cluster", "replace", "--data-dir", path(&local.dir().join(&leader))]);
+    let entries = std::fs::read_dir(local.dir().join(&leader)).expect("a directory").flatten();
+    let kept = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("replaced-"));
+    assert_eq!(Vec::from_iter(kept.map(|entry| entry.path().join("log/CURRENT").exists())), [true]);
     std::fs::remove_dir_all(local.dir().join(&third)).expect("remove");
     local.ok(&["local", "up", "--masters", "3", "--nodes", "0"]);
     let expected = list_all_objects(&local.client(&survivor).await).await;
@@ -161,10 +159,10 @@ async fn recovery_from_one_survivor_fences_the_other_masters() {
     assert_eq!(members.iter().filter(|member| member["voter"] == true).count(), 3, "{status}");
 }
 
-/// The process of a master that runs on a cloned data directory. It is killed on drop.
-struct ClonedMasterProcess(Child);
+/// The process of a master outside the local cluster. It is killed on drop.
+pub(super) struct MasterProcess(pub Child);
 
-impl Drop for ClonedMasterProcess {
+impl Drop for MasterProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -203,7 +201,7 @@ async fn a_cloned_data_dir_is_rejected() {
         .stderr(log)
         .spawn()
         .expect("run hactl");
-    let mut started = ClonedMasterProcess(started);
+    let mut started = MasterProcess(started);
     let reported = || text(&std::fs::read(local.dir().join("clone.log")).expect("log"));
     eventually("the copy runs", || if reported().contains("master started") { Ok(()) } else { Err(reported()) });
     local.ok(&["local", "start", &original]);

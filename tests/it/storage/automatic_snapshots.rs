@@ -70,6 +70,16 @@ fn by_default_every_master_keeps_a_snapshot() {
         assert!(listed.contains(&file), "{listed}");
         local.ok(&["cluster", "snapshot", "verify", &file, "--recovery-key-file", &key]);
     }
+
+    // A new key gets a snapshot long before the next one is due.
+    local.ok(&["cluster", "recovery-key", "rotate"]);
+    let directory = local.dir().join("master-1/auto-snapshots");
+    eventually("the new key opens the newest", || {
+        let newest = names(&directory).into_iter().rfind(|name| name.starts_with("hactl-auto-")).expect("a snapshot");
+        let file = directory.join(newest).display().to_string();
+        let verified = local.hactl(&["cluster", "snapshot", "verify", &file, "--recovery-key-file", &key]);
+        verified.status.success().then_some(()).ok_or(format!("{verified:?}"))
+    });
 }
 
 #[test]
@@ -166,6 +176,28 @@ impl MotoS3Server {
         names.sort();
         names
     }
+}
+
+#[test]
+fn a_stopped_master_lists_and_restores_its_bucket_without_a_login_or_a_key() {
+    let s3 = MotoS3Server::start();
+    let local = LocalTestCluster::up(1, 0);
+    let login = serde_json::json!({"apiVersion": "v1", "kind": "Secret",
+        "metadata": {"name": "hactl-snapshot-s3", "namespace": "kube-system"},
+        "stringData": {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test", "AWS_REGION": "us-east-1",
+            "AWS_ENDPOINT_URL": format!("http://{}", s3.address)}});
+    let file = local.dir().join("login.json");
+    std::fs::write(&file, login.to_string()).expect("written");
+    local.ok(&["apply", "-f", file.to_str().expect("a path")]);
+    local.ok(&["settings", "set", "snapshot-dir=s3://backups/nightly"]);
+    let name = eventually("one is saved", || s3.names().pop().ok_or("none"));
+    local.ok(&["local", "kill", "master-1"]);
+
+    let url = format!("s3://backups/{name}");
+    let data_dir = local.dir().join("master-1").display().to_string();
+    let listed = local.ok(&["cluster", "snapshot", "list", "--data-dir", &data_dir]);
+    assert!(listed.contains(&format!("hactl cluster snapshot restore {url} --start")), "{listed}");
+    local.ok(&["cluster", "snapshot", "restore", &url, "--yes", "--data-dir", &data_dir]);
 }
 
 #[test]

@@ -64,6 +64,8 @@ async fn a_superseded_master_is_the_last_copy_once_the_later_epoch_is_lost() {
     local.ok(&["local", "start", "master-1"]);
     write(&local, "master-1", "lost", 1).await;
     let used = revision_in("master-1").await;
+    // A master that was given up does not rejoin by itself.
+    local.ok(&["cluster", "give-up", "master-2", "--yes"]);
     let rejected = local.fails(&["local", "start", "master-2"]);
     local.ok(&["local", "kill", "master-1"]);
 

@@ -90,7 +90,7 @@ async fn a_lost_cluster_is_restored_from_a_snapshot_file() {
     assert!(error.contains("cannot be used") && !to.exists(), "{error}");
 
     let printed = local.ok(&strings(&command));
-    assert!(printed.contains("hactl local start master-1") && printed.contains("cluster replace"), "{printed}");
+    assert!(printed.contains("hactl local start master-1") && printed.contains("cluster give-up"), "{printed}");
     assert!(printed.contains(&format!(": {} objects\n", saved["objects"])), "as many as were saved: {printed}");
     local.ok(&["local", "start", "master-1"]);
     local.serves("master-1").await;

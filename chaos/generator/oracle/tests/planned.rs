@@ -27,7 +27,7 @@ pub(super) fn run(application: Application, samples: &[(u64, &str)], event: Even
 pub(super) fn restore(application: Application, after: &[(u64, &str)]) -> Run {
     let before = [(0, "a1@n1"), (11, "a1@n1~"), (51, "a2@n1")];
     let mut run = run(application, &[&before, after].concat(), Event::NewEpoch, 70);
-    let restore = done(Command::Restore("m1".into()));
+    let restore = done(Command::Restore { master: "m1".into(), is_snapshot_only: true });
     run.history.spans.push(Span { start: Duration::from_secs(60), end: Duration::from_secs(70), event: restore });
     run.history.evicted.insert("a1".into());
     run
@@ -60,7 +60,10 @@ fn only_a_rolling_update_puts_two_pods_on_one_claim() {
 #[test]
 fn a_restore_does_not_stop_a_pod_of_its_snapshot() {
     let run = run(web(), &[(0, "a@n1"), (20, ""), (30, "a@n1")], Event::NewEpoch, 25);
-    assert_eq!(run.with(done(Command::Restore("m1".into())), 25).broken_strictly(), [SERVING]);
+    assert_eq!(
+        run.with(done(Command::Restore { master: "m1".into(), is_snapshot_only: true }), 25).broken_strictly(),
+        [SERVING]
+    );
 }
 
 #[test]

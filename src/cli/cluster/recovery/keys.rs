@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use base::task::blocking;
 use daemon::installation::Installation;
-use daemon::{lock, master_error, roles, systemd};
+use daemon::{lock, master_error, roles};
 use master::key_files;
 use master::membership::epoch;
 use master::snapshot::{DecryptedSnapshot, SnapshotManifest};
@@ -44,11 +44,7 @@ pub(super) async fn restore(data_dir: &Path, opened: DecryptedSnapshot, options:
 
     // The machine's node may run without its master.
     let was_running = lock::is_daemon_running(data_dir)?;
-    if was_running {
-        lock::reject_container_init(data_dir)?;
-    }
-    systemd::stop(data_dir)?;
-    lock::stop_daemon(data_dir).await?;
+    daemon::recovery::apply::stop(data_dir).await?;
 
     let progress = ProgressLine::start("restoring the keys");
     let dir = data_dir.to_owned();

@@ -1,5 +1,5 @@
 //! The steps after a restore or a recovery, on a real machine or in a local cluster: starts the master, and prints the
-//! commands for the other masters and for the nodes that do not return.
+//! commands for the machines that do not return.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use anyhow::{Result, ensure};
 use daemon::installation::{ADMIN_KUBECONFIG, DEFAULT_DATA_DIR, Installation};
 use daemon::settings::SettingFlags;
 use daemon::systemd;
+use problem::{Code, Problem};
 use rpc::pb;
-use state::resource::NODES;
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -20,7 +20,7 @@ use crate::cli::output::{ProgressLine, note};
 
 /// Timeout for the master of a new epoch to load its whole state and become leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long surviving nodes are given to connect to the master of a new epoch.
+/// How long surviving machines are given to connect to the master of a new epoch.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -98,21 +98,6 @@ pub fn print_start_command(data_dir: &Path) {
     }
 }
 
-/// Prints the commands with which the other masters rejoin, and new machines join.
-pub fn print_rejoin_commands(data_dir: &Path, api: &str) {
-    match find_local_cluster(data_dir) {
-        Some((dir, _)) => {
-            println!("Then, for each other master that still has its data dir:");
-            println!("  hactl cluster replace --data-dir {}", dir.join("NAME").display());
-        }
-        None => {
-            println!("Then, on each other master that still has its data dir (its volumes are kept):");
-            println!("  hactl cluster replace      # says what to do if the cluster does not know that node");
-        }
-    }
-    print_join_commands(data_dir, api);
-}
-
 /// Prints the commands with which new machines join the master at `api`.
 pub fn print_join_commands(data_dir: &Path, api: &str) {
     match find_local_cluster(data_dir) {
@@ -138,60 +123,71 @@ pub fn print_node_command(data_dir: &Path, installation: &Installation) {
     }
 }
 
-/// Prints the command that deletes the Nodes of lost machines. `names` is separated by spaces.
+/// Prints the command that gives up lost machines. `names` is separated by spaces.
 ///
-/// Only the user knows whether a silent machine is off, and a deleted Node cannot return, so no recovery runs it.
-pub fn print_delete_command(data_dir: &Path, names: &str) {
-    println!("\nThe pods of a lost machine may not be replaced until its Node is deleted.");
-    println!("Do not delete one whose containers still run: they would run twice until it leaves and joins again.");
+/// Only the user knows whether a silent machine is off, so no recovery runs it.
+pub fn print_give_up_command(data_dir: &Path, names: &str) {
+    println!("\nThe pods of a lost machine may not be replaced until it is given up.");
     println!("Run this here, only with the names of machines that are gone for good or have an empty disk:");
-    println!("  hactl delete node {names} --data-dir {}", data_dir.display());
+    let flag = if data_dir == Path::new(DEFAULT_DATA_DIR) {
+        String::new()
+    } else {
+        format!(" --data-dir {}", data_dir.display())
+    };
+    println!("  hactl cluster give-up {names}{flag}");
 }
 
-/// Returns the names of the nodes in `state` other than `own_node`.
-pub fn other_nodes(state: &state::State, own_node: Option<&str>) -> Vec<String> {
-    let names = state.list(NODES, None).map(|(key, _)| key.name.clone());
-    names.filter(|name| Some(name.as_str()) != own_node).collect()
-}
-
-/// Prints what to do about those of `nodes` that will not connect to the master at `api`, which has not started yet.
-pub fn print_expected_nodes(data_dir: &Path, api: &str, nodes: &[String]) {
-    if !nodes.is_empty() {
-        println!("\nThese nodes may or may not still exist: {}", nodes.join(" "));
-        println!("Once this master has run for 30 s, `hactl cluster status` names those that have not connected.");
-        // Without the names, because pasting the command would delete healthy nodes too.
-        print_absent_node_commands(data_dir, api, &["NAME".to_owned()]);
+/// Prints what to do about the machines that will not connect to the master at `api`, which has not started yet.
+pub fn print_expected_machines(data_dir: &Path, api: &str, nodes: &[String], has_other_masters: bool) {
+    if !nodes.is_empty() || has_other_masters {
+        println!(
+            "\nOnce this master has run for 30 s, `hactl cluster status` names the machines that have not connected."
+        );
+        // Without the names, because pasting the command would give up healthy machines too.
+        print_absent_machine_commands(data_dir, api, "NAME");
     }
 }
 
-fn print_absent_node_commands(data_dir: &Path, api: &str, nodes: &[String]) {
-    println!("On each of them that still exists:");
-    println!("  hactl cluster set-address --master {}", master::shell_word(api));
-    println!("A node that last joined after this master's data was saved must leave and join again instead.");
-    print_delete_command(data_dir, &nodes.join(" "));
+fn print_absent_machine_commands(data_dir: &Path, api: &str, names: &str) {
+    if find_local_cluster(data_dir).is_some() {
+        print_join_commands(data_dir, api);
+    } else {
+        println!("A master that returns rejoins by itself. On a node that does not know this master's address, run:");
+        println!("  hactl cluster set-address --master {}", master::shell_word(api));
+    }
+    print_give_up_command(data_dir, names);
 }
 
-/// Waits until the master of a new epoch, at `api`, is leader and the other machines' nodes have connected. Prints the
+/// Waits until the master of a new epoch, at `api`, is leader and the other machines have connected. Prints the
 /// commands for those that do not.
 ///
 /// # Errors
 /// Fails if the master does not become leader.
-pub async fn wait_for_nodes(data_dir: &Path, installation: &Installation, api: &str) -> Result<()> {
+pub async fn wait_for_machines(data_dir: &Path, installation: &Installation, api: &str) -> Result<()> {
     let access = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)).with_local_master();
     let own_node = installation.node.as_ref().map(|node| node.name.as_str());
-    let progress = ProgressLine::start("waiting for this master and the nodes");
-    let mut absent = absent_nodes(&wait_for_leader(data_dir, &access, installation.epoch).await?, own_node);
+    let progress = ProgressLine::start("waiting for this master and the other machines");
+    let mut status = wait_for_leader(data_dir, &access, installation.epoch).await?;
 
     let since = Instant::now();
-    while !absent.is_empty() && since.elapsed() < RECONNECT_TIMEOUT {
+    while !absent_machines(&status, own_node).is_empty() && since.elapsed() < RECONNECT_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
-        absent = absent_nodes(&wait_for_leader(data_dir, &access, installation.epoch).await?, own_node);
+        status = wait_for_leader(data_dir, &access, installation.epoch).await?;
     }
     progress.done("done");
 
-    if !absent.is_empty() {
-        println!("\nThese nodes have not connected: {}", absent.join(" "));
-        print_absent_node_commands(data_dir, api, &absent);
+    let mut names = absent_machines(&status, own_node);
+    if !names.is_empty() {
+        println!("\nThese machines have not connected: {}", Vec::from_iter(names.iter().copied()).join(" "));
+    }
+    let problems = rpc::problem::decode(&status.problems);
+    let missing = problems.iter().flat_map(Problem::flatten).filter(|one| one.code == Code::VolumeDataMissing);
+    for name in missing.filter_map(|problem| problem.subject.machine()) {
+        println!("The data of some volumes on {name} is missing.");
+        names.insert(name);
+    }
+    if !names.is_empty() {
+        print_absent_machine_commands(data_dir, api, &Vec::from_iter(names).join(" "));
     }
     Ok(())
 }
@@ -218,11 +214,13 @@ async fn wait_for_leader(data_dir: &Path, access: &KubeconfigFlags, epoch: u64) 
     }
 }
 
-/// Returns the nodes other than `own_node` that have no session. Their readiness may still be that of the snapshot.
-fn absent_nodes(status: &pb::ClusterStatusResponse, own_node: Option<&str>) -> Vec<String> {
+/// Returns the masters that have not rejoined, and the nodes other than `own_node` that have no session. Their
+/// readiness may still be that of the snapshot.
+fn absent_machines<'a>(status: &'a pb::ClusterStatusResponse, own_node: Option<&str>) -> BTreeSet<&'a str> {
     let sessions = status.members.iter().filter_map(|member| member.status.as_ref()).flat_map(|member| &member.nodes);
     let present: BTreeSet<&str> = sessions.map(String::as_str).chain(own_node).collect();
-    status.nodes.iter().filter(|node| !present.contains(node.name.as_str())).map(|node| node.name.clone()).collect()
+    let nodes = status.nodes.iter().map(|node| node.name.as_str()).filter(|name| !present.contains(name));
+    nodes.chain(status.awaited_masters.iter().map(String::as_str)).collect()
 }
 
 #[cfg(test)]
@@ -236,8 +234,9 @@ mod tests {
         let status = pb::ClusterStatusResponse {
             members: vec![pb::MemberStatus { status: Some(master), ..Default::default() }],
             nodes: vec![node("lost"), node("own"), node("survivor")],
+            awaited_masters: vec!["lost".into(), "master".into()],
             ..Default::default()
         };
-        assert_eq!(absent_nodes(&status, Some("own")), ["lost"]);
+        assert_eq!(absent_machines(&status, Some("own")), ["lost", "master"].into());
     }
 }

@@ -5,17 +5,16 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig};
-use daemon::{config, lock, master_error, roles, systemd};
-use master::membership::copies;
+use base::task::blocking;
+use daemon::installation::{Installation, InstalledMasterConfig};
+use daemon::recovery::decide::{self, Facts, RecoveryCause};
+use daemon::recovery::{Refusal, apply, observe};
+use daemon::{config, lock, roles};
 use master::membership::epoch::{self, PeerProbe, StoppedMember};
-use master::sessions::rollback;
-use problem::{Code, Problem};
+use problem::Code;
 use rpc::pki::{CertificateLifetimes, PeerSubject};
 
-use super::{next_steps, replace, salvage};
-use crate::cli::client::admin;
-use crate::cli::client::credentials::KubeconfigFlags;
+use super::{next_steps, salvage};
 use crate::cli::flags::DataDirFlag;
 use crate::cli::output::{ProgressLine, confirm, pluralize};
 
@@ -27,9 +26,9 @@ const UNRECEIVED_WRITES: &str =
     "What may be lost: writes that the lost members acknowledged and this member had not received.\n";
 
 const CONSEQUENCES: &str = "\
-     What happens: a new epoch begins with this member alone. The other masters are locked out until `hactl cluster \
-     replace`\nis run on them. The revision increases by at least 1000000000 and history is compacted (watches \
-     relist). Objects, kubeconfigs,\ncertificates, nodes and volumes stay, and containers keep running.\n";
+     What happens: a new epoch begins with this member alone. Other masters that return rejoin it by themselves.\n\
+     The revision increases by at least 1000000000 and history is compacted (watches relist). Objects, kubeconfigs,\n\
+     certificates, nodes and volumes stay, and containers keep running.\n";
 
 /// Continue with only this master after a majority of masters is permanently lost or damaged
 #[derive(Debug, clap::Args)]
@@ -57,23 +56,32 @@ impl ClusterRecoverArgs {
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let installation = Installation::load(&data_dir)?;
-        let role =
-            installation.master.clone().context("this machine is not a master; run this on one that survived")?;
+        let role = installation.master.clone().ok_or(Refusal::NoSurvivor)?;
         let settings = installation.resolve_settings(&data_dir)?;
         let lifetimes = config::lifetimes(&settings);
         roles::reject_interrupted_restore(&data_dir)?;
-        let known_epoch = master::known_epoch(&data_dir)?;
-        if known_epoch > installation.epoch {
-            self.check_discarded(&data_dir, &installation, known_epoch).await?;
+
+        let masters = super::client(&data_dir, None).await?;
+        let mut facts = observe::machine(&data_dir, masters.as_ref()).await?;
+        decide::begin_recovery(&facts, self.discard_epoch)?;
+        if facts.known_epoch > installation.epoch {
+            println!("All changes of epoch {} will be LOST.", facts.known_epoch);
         }
-        let was_running = lock::is_daemon_running(&data_dir)?;
+        let was_running = facts.is_running;
         if was_running {
-            self.stop(&data_dir, &installation, &role).await?;
+            if !self.yes && !std::io::stdin().is_terminal() {
+                let running = facts.answers.first().map(|own| describe_running(&installation, &role, &own.status));
+                print!("{}", running.unwrap_or_default());
+                bail!("{NEEDS_YES}");
+            }
+            super::stop(&data_dir, "stopping the local master").await?;
+            facts = observe::machine(&data_dir, masters.as_ref()).await?;
         }
+
         let lock = lock::lock_data_dir(&data_dir).context("cannot recover a running master")?;
         let snapshots =
             settings.snapshot_dir.as_ref().map_or_else(|| data_dir.join(master::snapshot::DEFAULT_DIR), PathBuf::from);
-        let survey = match self.inspect_and_confirm(&data_dir, &snapshots, &installation, &role, &lifetimes).await {
+        let survey = match self.inspect_and_confirm(&facts, &snapshots, &lifetimes).await {
             Ok(survey) => survey,
             Err(error) if was_running => {
                 // Nothing has been changed yet, so undo the stop too.
@@ -82,36 +90,19 @@ impl ClusterRecoverArgs {
             }
             Err(error) => return Err(error),
         };
-        let own_node = installation.node.as_ref().map(|node| node.name.as_str());
-        let other_nodes = next_steps::other_nodes(&survey.state, own_node);
-        recover(&data_dir, installation, &role, survey, lifetimes).await?;
+        let has_other_masters = survey.members.len() > 1;
+        let mut nodes = recover(facts, survey, lifetimes).await?;
+        nodes.retain(|name| installation.node.as_ref().is_none_or(|own| own.name != *name));
         drop(lock);
+
         let started = if was_running { next_steps::start_now(&data_dir).await } else { Ok(false) };
-        if matches!(started, Ok(false)) {
-            next_steps::print_start_command(&data_dir);
-        }
-        next_steps::print_rejoin_commands(&data_dir, &role.advertise_api);
         let failed = "the recovery succeeded (do not repeat it), but the master does not start";
         if started.context(failed)? {
             let installation = Installation::load(&data_dir)?;
-            return next_steps::wait_for_nodes(&data_dir, &installation, &role.advertise_api).await.context(failed);
+            return next_steps::wait_for_machines(&data_dir, &installation, &role.advertise_api).await.context(failed);
         }
-        next_steps::print_expected_nodes(&data_dir, &role.advertise_api, &other_nodes);
-        Ok(())
-    }
-
-    /// Fails unless the operator has given up the later `epoch` by name, and none of its masters is known to lead.
-    async fn check_discarded(&self, data_dir: &Path, installation: &Installation, epoch: u64) -> Result<()> {
-        if self.discard_epoch != Some(epoch) {
-            bail!(
-                "the cluster moved to epoch {epoch} without this member, and a recovery would undo all changes since. \
-                 Rejoin it with `hactl cluster replace --data-dir {}`. If its masters are all lost, restore its \
-                 newest snapshot; if it has none, run this again with `--discard-epoch {epoch}`. Nothing was changed",
-                data_dir.display()
-            );
-        }
-        reject_if_another_leads(data_dir, installation).await?;
-        println!("All changes of epoch {epoch} will be LOST.");
+        next_steps::print_start_command(&data_dir);
+        next_steps::print_expected_machines(&data_dir, &role.advertise_api, &nodes, has_other_masters);
         Ok(())
     }
 
@@ -119,20 +110,18 @@ impl ClusterRecoverArgs {
     /// unnecessary. `snapshots` is the folder of the automatic snapshots, if they are on this machine.
     async fn inspect_and_confirm(
         &self,
-        data_dir: &Path,
+        facts: &Facts,
         snapshots: &Path,
-        installation: &Installation,
-        role: &InstalledMasterConfig,
         lifetimes: &CertificateLifetimes,
     ) -> Result<StoppedMember> {
-        let interrupted = epoch::is_recovery_interrupted(data_dir);
-        let is_superseded = master::known_epoch(data_dir)? > installation.epoch;
+        let data_dir = &facts.data_dir;
+        let (installation, role) = facts.master().ok_or(Refusal::NoSurvivor)?;
 
         let progress = ProgressLine::start("reading this member's data");
-        let dir = data_dir.to_owned();
+        let dir = data_dir.clone();
         let cluster_id = installation.cluster_id.clone();
         let member_id = role.member_id;
-        let survey = base::task::blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await;
+        let survey = blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await;
         let newer_snapshot = |revision| salvage::describe_newer_snapshot(snapshots, data_dir, installation, revision);
         let survey = match survey {
             Ok(survey) => survey,
@@ -147,124 +136,27 @@ impl ClusterRecoverArgs {
             Err(error) => return Err(error.into()),
         };
         progress.done(if survey.damage.is_empty() { "intact" } else { "damaged" });
+
         let progress = ProgressLine::start("probing the other members");
-        let me = PeerSubject {
-            cluster_id: installation.cluster_id.clone(),
-            epoch: installation.epoch,
-            member: role.member_id,
-        };
+        let me =
+            PeerSubject { cluster_id: installation.cluster_id.clone(), epoch: installation.epoch, member: member_id };
         let others = epoch::probe_other_members(data_dir, &me, &survey, lifetimes).await?;
         progress.done("done");
 
         print!("{}", describe(installation, role, &survey, &others));
         print!("{}", newer_snapshot(survey.state.revision()));
-        if interrupted {
-            println!("\nA recovery of this member was interrupted; this completes it.");
-            replace::reject_if_another_leads(data_dir, installation).await?;
-        } else if others.is_empty() && rollback::problem(&survey.state, installation.epoch).is_some() {
-            println!("\nA node is ahead of this master. The nodes will stop the pods that it does not know.");
-        } else {
-            if !is_superseded {
-                reject_if_quorum_is_reachable(&survey, &others)?;
+        match decide::recover(facts, &observe::survivor(&survey, installation.epoch, &others))? {
+            RecoveryCause::Interrupted => println!("\nA recovery of this member was interrupted; this completes it."),
+            RecoveryCause::RolledBack => {
+                println!("\nA node is ahead of this master. The nodes will stop the pods that it does not know.")
             }
-            if !survey.damage.is_empty() || others.iter().any(|other| other.alive) {
-                reject_if_another_leads(data_dir, installation).await?;
-            }
+            RecoveryCause::QuorumLost => {}
         }
-        self.confirm()?;
+        if !self.yes {
+            confirm("\nContinue? Only if the other masters are permanently lost or damaged", NEEDS_YES)?;
+        }
         Ok(survey)
     }
-
-    /// Stops the master that runs on this machine, after checking that the cluster has no leader or was rolled back.
-    async fn stop(&self, data_dir: &Path, installation: &Installation, role: &InstalledMasterConfig) -> Result<()> {
-        let Ok(status) = admin::status_with_leader(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await
-        else {
-            // The process of a node outlives its master.
-            if self.can_confirm() && master_error::describe(data_dir).is_some() {
-                return stop_process(data_dir, "the master has failed: stopping hactl").await;
-            }
-            bail!("the master of {} is running but does not respond; stop it, then run this again", data_dir.display());
-        };
-        let problems = rpc::problem::decode(&status.problems);
-        // The operator may know of a rollback that no node can prove.
-        let is_ahead = |problem: &Problem| matches!(problem.code, Code::DatabaseRolledBack | Code::NodeAhead);
-        let is_rolled_back = status.members.len() == 1 && problems.iter().flat_map(Problem::flatten).any(is_ahead);
-        if !is_rolled_back && let Some(leader) = admin::leader_name(&status) {
-            bail!(
-                "{leader} is the leader, so a majority of the masters is alive and no recovery is needed. Nothing was \
-                 changed"
-            );
-        }
-        if !self.can_confirm() {
-            print!("{}", describe_running(installation, role, &status));
-            bail!("{NEEDS_YES}");
-        }
-        let step = if is_rolled_back { "stopping the local master" } else { "no leader: stopping the local master" };
-        stop_process(data_dir, step).await
-    }
-
-    /// Returns whether `--yes` was given or a terminal is available to ask for confirmation.
-    fn can_confirm(&self) -> bool {
-        self.yes || std::io::stdin().is_terminal()
-    }
-
-    fn confirm(&self) -> Result<()> {
-        if self.yes {
-            return Ok(());
-        }
-        confirm("\nContinue? Only if the other masters are permanently lost or damaged", NEEDS_YES)
-    }
-}
-
-/// Stops the process that uses the data directory, and shows `step` meanwhile.
-async fn stop_process(data_dir: &Path, step: &'static str) -> Result<()> {
-    lock::reject_container_init(data_dir)?;
-    let progress = ProgressLine::start(step);
-    systemd::stop(data_dir)?;
-    lock::stop_daemon(data_dir).await?;
-    progress.done("stopped");
-    Ok(())
-}
-
-/// Fails if the masters can continue without a recovery once this one is started.
-fn reject_if_quorum_is_reachable(survey: &StoppedMember, others: &[PeerProbe]) -> Result<()> {
-    let alive = Vec::from_iter(others.iter().filter(|other| other.voter && other.alive));
-    let intact_others = alive.iter().filter(|other| other.copy.as_ref().is_none_or(|copy| copy.intact)).count();
-    let intact = intact_others + usize::from(survey.is_intact);
-    let running = alive.len() + usize::from(!survey.is_quarantined);
-    if !alive.is_empty() && copies::can_continue(survey.voters.len(), running, intact) {
-        let repair = if survey.is_intact {
-            "and replace only what is lost"
-        } else {
-            "and it repairs itself. If it does not, run `hactl cluster replace` here"
-        };
-        bail!(
-            "{} can be reached: with this member that is a majority of the {} masters, which can continue without \
-             data loss. Start this one (`hactl run`, `systemctl start hactl`), {repair}. Nothing was changed",
-            Vec::from_iter(alive.iter().map(|other| other.member.name.as_str())).join(", "),
-            survey.voters.len()
-        );
-    }
-    if survey.voters.len() == 1 && others.is_empty() && survey.is_intact && survey.damage.is_empty() {
-        bail!(
-            "this is the only master of its cluster: there is nothing to recover from. Start it (`hactl run`). \
-             Nothing was changed"
-        );
-    }
-    Ok(())
-}
-
-/// Fails if masters have a leader although the members that this one knows are no intact majority. It may have lost a
-/// change of the members, or another master was recovered already.
-async fn reject_if_another_leads(data_dir: &Path, installation: &Installation) -> Result<()> {
-    if let Some(leader) = replace::other_leader(data_dir, installation).await? {
-        bail!(
-            "{leader} is the leader, so the cluster serves, and a recovery would undo its changes. Rejoin it with \
-             `hactl cluster replace --data-dir {}`. Nothing was changed",
-            data_dir.display()
-        );
-    }
-    Ok(())
 }
 
 fn describe(
@@ -373,40 +265,21 @@ fn describe_running(
     text
 }
 
-async fn recover(
-    data_dir: &Path,
-    mut installation: Installation,
-    role: &InstalledMasterConfig,
-    survey: StoppedMember,
-    lifetimes: CertificateLifetimes,
-) -> Result<()> {
+/// Begins the new epoch, and returns the names of its nodes.
+async fn recover(facts: Facts, survey: StoppedMember, lifetimes: CertificateLifetimes) -> Result<Vec<String>> {
     let progress = ProgressLine::start("recovering");
-    let before = (installation.epoch, survey.state.revision());
-    let member = epoch::RaftMember {
-        id: role.member_id,
-        name: installation.name.clone(),
-        peer_address: role.advertise_peer.clone(),
-        api_address: role.advertise_api.clone(),
-    };
-    let dir = data_dir.to_owned();
-    let cluster_id = installation.cluster_id.clone();
-    let epoch = installation.epoch;
-    let recovered = base::task::blocking(move || epoch::recover(&dir, epoch, member, survey, &cluster_id, &lifetimes));
-    let new_epoch = recovered.await.context("the recovery did not complete; run this again")?;
-    installation.epoch = new_epoch.epoch;
-    installation.save(data_dir)?;
-    epoch::complete_recovery(data_dir)?;
+    let epoch = facts.installation.as_ref().map_or(0, |installation| installation.epoch);
+    let revision = survey.state.revision();
+    let new_epoch = blocking(move || apply::recover(&facts, survey, &lifetimes)).await?;
     progress.done("recovered");
     println!(
-        "\nepoch {} (was {}), revision {} (was {}), {}",
+        "\nepoch {} (was {epoch}), revision {} (was {revision}), {}",
         new_epoch.epoch,
-        before.0,
         new_epoch.revision,
-        before.1,
         pluralize(new_epoch.objects, "object")
     );
     if let Some(dir) = &new_epoch.damaged_files {
         println!("the damaged files are in {}; remove them when you no longer need them", dir.display());
     }
-    Ok(())
+    Ok(new_epoch.nodes)
 }

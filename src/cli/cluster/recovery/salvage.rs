@@ -58,7 +58,7 @@ pub fn describe_newer_snapshot(dir: &Path, data_dir: &Path, installation: &Insta
     match snapshots.max_by_key(|(_, header)| (header.epoch, header.revision)) {
         Some((file, header)) if (header.epoch, header.revision) > (installation.epoch, revision) => format!(
             "WARNING: the automatic snapshot from {} is newer, with {} objects at revision {}. To lose less, restore \
-             it instead:\n  hactl cluster snapshot restore {} --recovery-key-file recovery.key --data-dir {}\n",
+             it instead:\n  hactl cluster snapshot restore {} --data-dir {}\n",
             display_time(header.created),
             header.objects,
             header.revision,

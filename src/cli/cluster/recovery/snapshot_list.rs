@@ -24,8 +24,9 @@ const MAX_NAMED: usize = 10;
 
 /// List the snapshots in a bucket or a directory
 #[derive(Debug, clap::Args)]
-#[command(after_help = "A bucket needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, a profile or the machine's role,
-and possibly AWS_REGION, AWS_ENDPOINT_URL and AWS_CA_BUNDLE.
+#[command(after_help = "A master has the login for its own bucket. Any other needs AWS_ACCESS_KEY_ID and
+AWS_SECRET_ACCESS_KEY, a profile or the machine's role, and possibly
+AWS_REGION, AWS_ENDPOINT_URL and AWS_CA_BUNDLE.
 
 Examples:
   # List the snapshots in a bucket
@@ -58,7 +59,7 @@ impl SnapshotListArgs {
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let folder = match &self.folder {
-            Some(folder) => SnapshotDestination::from_argument(folder)?,
+            Some(folder) => SnapshotDestination::from_argument(folder, &data_dir)?,
             None => own_destination(&data_dir).context("cannot find this machine's snapshots; name their folder")?,
         };
         let failed = || format!("cannot list {folder}");
@@ -100,7 +101,7 @@ fn own_destination(data_dir: &Path) -> Result<SnapshotDestination> {
     if let Some(installation) = Installation::find(data_dir)?
         && let Some(dir) = &installation.resolve_settings(data_dir)?.snapshot_dir
     {
-        return Ok(SnapshotDestination::parse(dir, None)?);
+        return Ok(SnapshotDestination::from_argument(dir, data_dir)?);
     }
     let dir = data_dir.join(snapshot::DEFAULT_DIR);
     ensure!(dir.try_exists()?, "there is no {}", dir.display());
@@ -198,7 +199,8 @@ fn short_cluster_id(header: &SnapshotFileHeader) -> String {
 
 /// Returns the flags of a restore on this machine. One that belongs to a cluster keeps its roles.
 fn restore_flags(data_dir: &Path) -> String {
-    let mut flags = "--recovery-key-file recovery.key --start".to_owned();
+    let key = if snapshot::MasterKey::read(data_dir).is_some() { "" } else { "--recovery-key-file recovery.key " };
+    let mut flags = format!("{key}--start");
     if !Installation::exists(data_dir) {
         flags += " --node";
     }
@@ -213,7 +215,7 @@ fn render_advice(entries: &[Entry], flags: &str) -> String {
     let mut text = String::new();
     for cluster in entries.chunk_by(is_same_cluster) {
         let newest = Vec::from_iter(cluster.iter().filter(|entry| entry.is_newest));
-        text += "\nRestoring a snapshot loses all changes since the time at which it was saved.\n";
+        text += "\nRestoring a snapshot takes the configuration back to the time at which it was saved.\n";
         if newest.len() > 1 {
             text += "Two copies of a cluster have saved here, as after a rehearsal. Choose the real one.\n";
         } else if cluster.chunk_by(is_same_epoch).count() > 1 {

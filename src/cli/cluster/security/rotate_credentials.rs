@@ -118,10 +118,9 @@ fn check_masters_respond(status: &pb::ClusterStatusResponse) -> Result<()> {
         let Some(master) = &member.member else { continue };
         ensure!(
             member.reachable,
-            "master {} does not respond. If it is the stolen one, run `hactl cluster remove {}`; otherwise start it. \
-             Nothing was changed",
-            master.name,
-            master.id
+            "master {0} does not respond. If it is the stolen one, run `hactl cluster give-up {0}`; otherwise start \
+             it. Nothing was changed",
+            master.name
         );
     }
     Ok(())

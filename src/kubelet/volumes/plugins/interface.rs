@@ -105,6 +105,16 @@ pub trait VolumePlugin: Send + Sync {
         Ok(None)
     }
 
+    /// Notes beside the storage of a volume that [`Self::exists`] which claim it belongs to.
+    async fn record_owner(&self, _spec: &core::PersistentVolumeSpec) -> Result<(), VolumeError> {
+        Ok(())
+    }
+
+    /// Lists the folders of all volumes that the plugin has created, or returns `None` if it has never created one.
+    async fn folders(&self) -> Result<Option<Vec<rpc::pb::VolumeFolder>>, VolumeError> {
+        Ok(None)
+    }
+
     /// Returns for how long calls to the volume's driver have had no result, or `None` if the last one had.
     fn driver_wait(&self, _spec: &core::PersistentVolumeSpec) -> Option<Duration> {
         None

@@ -1,4 +1,6 @@
 //! The plugin for dynamically provisioned volumes, which are directories in the node's data directory.
+//!
+//! A file beside each directory names its claim, in case the masters lose it. Inside, it would be the pod's to change.
 
 use std::fs;
 use std::io;
@@ -8,6 +10,8 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::LOCAL_DRIVER;
+use objects::typed::text;
+use rpc::pb;
 
 use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver, volume_handle};
 use crate::util::{blocking, tree};
@@ -22,6 +26,30 @@ pub fn provisioned(data_dir: &Path) -> PathBuf {
 pub struct LocalProvisionerPlugin {
     /// The directory that holds one directory for each volume.
     pub root: PathBuf,
+}
+
+/// Returns the file that names the claim of a volume. No volume can have its name.
+fn owner_file(root: &Path, volume: &str) -> PathBuf {
+    root.join(format!("{volume}_claim.txt"))
+}
+
+fn list_folders(root: &Path) -> io::Result<Option<Vec<pb::VolumeFolder>>> {
+    let entries = match fs::read_dir(root) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        entries => entries?,
+    };
+    let mut folders = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if objects::names::subdomain(&name).is_empty() && !entry.file_type()?.is_file() {
+            // A folder whose pod has not run under this release has no such file.
+            let claim = fs::read_to_string(owner_file(root, &name)).unwrap_or_default().trim().to_owned();
+            folders.push(pb::VolumeFolder { name, claim });
+        }
+    }
+    folders.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(Some(folders))
 }
 
 fn create(directory: &Path) -> io::Result<()> {
@@ -56,8 +84,57 @@ impl VolumePlugin for LocalProvisionerPlugin {
         Ok(Some(blocking::call(move || fs::exists(directory)).await??))
     }
 
+    async fn record_owner(&self, spec: &core::PersistentVolumeSpec) -> Result<(), VolumeError> {
+        let Some(claim) = &spec.claim_ref else { return Ok(()) };
+        let owner = format!("{}/{}\n", text(&claim.namespace), text(&claim.name));
+        let file = owner_file(&self.root, volume_handle(spec));
+        let record = move || {
+            if fs::read(&file).is_ok_and(|known| known == owner.as_bytes()) {
+                return Ok(());
+            }
+            base::fs::replace(&file, owner, 0o644)
+        };
+        Ok(blocking::call(record).await??)
+    }
+
+    async fn folders(&self) -> Result<Option<Vec<pb::VolumeFolder>>, VolumeError> {
+        let root = self.root.clone();
+        Ok(blocking::call(move || list_folders(&root)).await??)
+    }
+
     async fn delete(&self, spec: &core::PersistentVolumeSpec) -> Result<(), VolumeError> {
         let directory = self.root.join(volume_handle(spec));
-        Ok(blocking::call(move || tree::remove(&directory)).await??)
+        let owner = owner_file(&self.root, volume_handle(spec));
+        Ok(blocking::call(move || tree::remove(&directory).and_then(|()| tree::remove(&owner))).await??)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_folder_names_its_claim_until_it_is_deleted() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let plugin = LocalProvisionerPlugin { root: provisioned(dir.path()) };
+        assert_eq!(plugin.folders().await.expect("listed"), None);
+
+        for name in ["pvc-1", "pvc-2", "lost+found"] {
+            fs::create_dir_all(plugin.root.join(name)).expect("created");
+        }
+        let spec = json!({"csi": {"driver": LOCAL_DRIVER, "volumeHandle": "pvc-1"},
+            "claimRef": {"namespace": "shop", "name": "data"}});
+        let spec = serde_json::from_value(spec).expect("a spec");
+        plugin.record_owner(&spec).await.expect("recorded");
+        let folder = |name: &str, claim: &str| pb::VolumeFolder { name: name.into(), claim: claim.into() };
+        assert_eq!(
+            plugin.folders().await.expect("listed"),
+            Some(vec![folder("pvc-1", "shop/data"), folder("pvc-2", "")])
+        );
+
+        plugin.delete(&spec).await.expect("deleted");
+        assert_eq!(fs::read_dir(&plugin.root).expect("listed").count(), 2);
     }
 }

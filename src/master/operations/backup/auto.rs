@@ -4,7 +4,8 @@
 //!   leading ─▶ due? ─▶ record the attempt (fenced by term) ─▶ save ─▶ record it ─▶ apply `snapshot-retention`
 //! ```
 //!
-//! The time of the last snapshot is stored in the replicated state, so that a new leader continues the schedule.
+//! The time of the last snapshot is stored in the replicated state, so that a new leader continues the schedule. A
+//! change of keys makes one due at once: the last one has keys that may be stolen, and needs one that may be lost.
 //! With the default destination, each other master follows that record and saves a snapshot to its own disk.
 //! Every master probes any other destination, so that a fault is reported before that master leads.
 //!
@@ -44,15 +45,13 @@ const NAME_PREFIX: &str = "hactl-auto-";
 const SCRUB_SUBJECT: &str = "snapshot-files";
 /// Delay before a failed or interrupted automatic snapshot is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Maximum interval between checks whether an automatic snapshot is due.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
+/// Interval between checks whether an automatic snapshot is due. Names differ only by the second.
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the time of the last snapshot is copied from the replicated state to its metric.
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which an operation on the destination counts as stalled, for an empty cluster.
 const MIN_STALL_LIMIT: Duration = Duration::from_secs(20);
-/// The slowest rate of saving that does not count as stalled.
+/// The slowest rate of saving to a directory that does not count as stalled.
 const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 /// Interval at which every master probes a directory, or a bucket that has failed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
@@ -84,14 +83,24 @@ impl Saver {
 
     async fn work(self, inputs: Inputs, term: Option<Term>) {
         let data_dir = self.config.data_dir.clone();
+        let login = self.clone().save_login(inputs.clone());
         let schedule = task::blocking(move || inputs.resolve(&data_dir)).await;
         match (term, schedule) {
-            (None, schedule) => self.monitor(schedule).await,
+            (None, schedule) => _ = tokio::join!(self.monitor(schedule), login),
             (Some(term), Ok(Some(schedule))) => self.run(schedule, term).await,
             // `monitor` reports an error.
             (Some(_), _) => {}
         }
         std::future::pending().await
+    }
+
+    async fn save_login(self, inputs: Inputs) {
+        // A state that lacks the Secret because it is behind must not take the login away.
+        crate::settings::catch_up(&self.replica).await;
+        let data_dir = self.config.data_dir.clone();
+        if let Err(error) = task::blocking(move || inputs.save_login(&data_dir)).await {
+            tracing::warn!(%error, "failed to keep the login of the snapshots' bucket");
+        }
     }
 
     /// Reports what would keep this master from saving, and keeps its own copy if the destination is the default.
@@ -116,7 +125,7 @@ impl Saver {
                 self.probe_periodically(&schedule, &health).await
             }
         };
-        let overdue = report_overdue(self.replica.clone(), schedule.interval, self.health.clone());
+        let overdue = report_overdue(self.replica.clone(), schedule.clone(), self.health.clone());
         tokio::join!(own, overdue, export_metrics(self.replica.clone(), schedule.interval));
     }
 
@@ -159,30 +168,27 @@ impl Saver {
         let _clear_failure = DropGuard::new(Check::Snapshots, |check| self.health.clear(check));
         self.wait_for_recovery_key().await;
         let mut waiting_since = Instant::now();
-        let mut has_tried = false;
+        let mut tried_keys = None;
         loop {
+            let keys = self.capturer.key_fingerprint();
             let mut last = records::automatic_snapshot(&self.replica.local_state());
-            // A new destination has no snapshot yet.
-            if !schedule.on_every_master
-                && let Some(last) = &mut last
-                && !is_saved_in(last, &schedule.target)
+            // A new destination has no snapshot yet, and neither have new keys.
+            if let Some(last) = &mut last
+                && (last.keys != keys || (!schedule.on_every_master && !is_saved_in(last, &schedule.target)))
             {
                 last.saved = 0;
-                if !has_tried {
+                if tried_keys.as_ref() != Some(&keys) {
                     last.tried = 0;
                 }
             }
             // The monotonic clock limits the wait, in case the wall clock is set back meanwhile.
-            let max_delay = schedule.interval.saturating_sub(waiting_since.elapsed());
-            let mut delay = time_until_next(last, unix_now(), schedule.interval).min(max_delay);
-            if delay.is_zero() {
+            let is_overdue = waiting_since.elapsed() >= schedule.interval;
+            if is_overdue || time_until_next(last, unix_now(), schedule.interval).is_zero() {
                 self.attempt(&schedule, term).await;
-                has_tried = true;
+                tried_keys = Some(keys);
                 waiting_since = Instant::now();
-                // Avoid spinning if even the attempt could not be recorded.
-                delay = MIN_ATTEMPT_INTERVAL;
             }
-            tokio::time::sleep(delay.min(MAX_CHECK_INTERVAL)).await;
+            tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
         }
     }
 
@@ -276,12 +282,14 @@ impl Saver {
         {
             return Ok(None);
         }
+        // Before the capture, so that a change meanwhile leads to another snapshot.
+        let keys = self.capturer.key_fingerprint();
         let created = self.write(schedule).await?;
         let name = name(&self.config.cluster_id, created);
         let destination = schedule.target.to_string();
         let endpoint = schedule.target.endpoint().to_owned();
         let master = self.config.name.clone();
-        let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, endpoint, ..attempted };
+        let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, endpoint, keys, ..attempted };
         // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
         records::record_automatic_snapshot(&self.replica, term, &saved, Timestamp::now()).await.map_err(to_error)?;
         Ok(Some(saved))
@@ -324,7 +332,7 @@ impl Saver {
     fn begin(&self, schedule: &AutoSnapshotConfig) -> Pending {
         let message = format!("cannot save automatic snapshots to {}: it does not respond", schedule.target);
         let stall = Stall {
-            limit: stall_limit(&self.replica.local_state()),
+            limit: stall_limit(&self.replica.local_state(), &schedule.target),
             kind: Check::Snapshots,
             problem: destination_problem(message),
         };
@@ -355,15 +363,20 @@ fn save_problem(schedule: &AutoSnapshotConfig, error: &Error) -> Problem {
 }
 
 /// Returns the longest time that saving a snapshot of `state` may take.
-fn stall_limit(state: &State) -> Duration {
-    MIN_STALL_LIMIT + Duration::from_secs(state.bytes() / MIN_BYTES_PER_SECOND)
+fn stall_limit(state: &State, target: &SnapshotDestination) -> Duration {
+    let rate = match target {
+        SnapshotDestination::Directory(_) => MIN_BYTES_PER_SECOND,
+        SnapshotDestination::ObjectStore { .. } => crate::snapshot::s3::MIN_BYTES_PER_SECOND,
+    };
+    MIN_STALL_LIMIT + Duration::from_secs(state.bytes() / rate)
 }
 
-/// Reports that the last snapshot is older than `interval`, whatever the cause.
+/// Reports that the last snapshot is older than the interval, whatever the cause.
 ///
 /// Only the leader reports it. Every master measures the delay, so that a change of leader does not restart the grace
 /// period, which covers one interrupted attempt and the next one.
-async fn report_overdue(replica: Replica, interval: Duration, health: Registry<Check>) {
+async fn report_overdue(replica: Replica, schedule: AutoSnapshotConfig, health: Registry<Check>) {
+    let interval = schedule.interval;
     let mut last_saved = 0;
     let mut due_since = Instant::now();
     loop {
@@ -376,7 +389,7 @@ async fn report_overdue(replica: Replica, interval: Duration, health: Registry<C
         }
         last_saved = saved;
 
-        let grace = RETRY_DELAY.min(interval) + stall_limit(&state);
+        let grace = RETRY_DELAY.min(interval) + stall_limit(&state, &schedule.target);
         let is_leader = replica.leadership().borrow().leading.is_some();
         if is_leader && due_since.elapsed() > grace {
             let message = "reports that no automatic snapshot was saved within snapshot-interval";
@@ -527,7 +540,10 @@ mod tests {
         let keys = records::SnapshotKeys { recipient: "age1".into(), authentication_key };
         records::put_snapshot_keys(&replica, &keys, Timestamp::now()).await.expect("set the key");
         let health = Registry::<Check>::default();
-        base::task::spawn("test", report_overdue(replica.clone(), Duration::from_secs(3600), health.clone()));
+        let target = SnapshotDestination::Directory("/".into());
+        let schedule =
+            AutoSnapshotConfig { interval: Duration::from_secs(3600), keep: 1, target, on_every_master: true };
+        base::task::spawn("test", report_overdue(replica.clone(), schedule, health.clone()));
 
         for (age, is_overdue) in [(DAY, true), (0, false), (-DAY, true)] {
             let record = AutomaticSnapshotRecord { saved: unix_now() - age, ..Default::default() };

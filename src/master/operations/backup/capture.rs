@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replica::Replica;
-use rpc::pki::unix_now;
+use rpc::pki::{CertificateAuthorities, unix_now};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
 use crate::config::Config;
 use crate::pki::keyring::EncryptionKeyring;
+use crate::pki::token_signing;
 use crate::pki::trust::CertificateManager;
 use crate::snapshot::source::SnapshotFileInputs;
-use crate::snapshot::{SnapshotManifest, content};
+use crate::snapshot::{SnapshotFileHeader, SnapshotManifest, content};
 use crate::storage::records;
 
 /// Maximum wait for the snapshot that is being saved.
@@ -45,20 +46,39 @@ impl Capturer {
         })?;
         let config = &self.config;
         let header = content::header(&state, &config.cluster_id, config.epoch, unix_now(), &keys.recipient);
-        let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-        let bundles = self.trust.signing_cas().bundles();
-        let header_hmac = keys.authentication_key.sign(&header.digest());
+        let data_keys = self.keys.to_json().map_err(|error| Status::internal(error.to_string()))?;
         let manifest = SnapshotManifest {
-            peer_issuer_pem: bundles.peer,
-            node_issuer_pem: bundles.node,
-            client_issuer_pem: bundles.client,
-            master_secrets: serde_json::to_vec(&self.trust.signing_cas().keys_pem())
-                .map_err(|error| internal(&error))?,
-            data_keys: self.keys.to_json().map_err(|error| internal(&error))?,
             settings: config.cluster_settings.current().for_nodes(),
-            header_hmac,
-            ..SnapshotManifest::default()
+            ..manifest(&header, &keys, &self.trust.signing_cas(), data_keys)
         };
         Ok(SnapshotFileInputs { header, state, manifest, _permit: permit })
+    }
+
+    /// Returns a text that changes with any key that a snapshot holds or is encrypted to.
+    pub fn key_fingerprint(&self) -> String {
+        let state = self.replica.local_state();
+        let recipient = records::snapshot_keys(&state).map(|keys| keys.recipient);
+        let signing_keys = Vec::from_iter(state.list(token_signing::RESOURCE, None).map(|(key, _)| &key.name));
+        let all = (recipient, records::active_cas(&state), records::active_key(&state), signing_keys);
+        rpc::pki::fingerprint(format!("{all:?}").as_bytes())
+    }
+}
+
+/// Returns the manifest of the snapshot with this header, without the settings.
+pub(crate) fn manifest(
+    header: &SnapshotFileHeader,
+    keys: &records::SnapshotKeys,
+    issuers: &CertificateAuthorities,
+    data_keys: Vec<u8>,
+) -> SnapshotManifest {
+    let bundles = issuers.bundles();
+    SnapshotManifest {
+        peer_issuer_pem: bundles.peer,
+        node_issuer_pem: bundles.node,
+        client_issuer_pem: bundles.client,
+        master_secrets: serde_json::json!(issuers.keys_pem()).to_string().into_bytes(),
+        data_keys,
+        header_hmac: keys.authentication_key.sign(&header.digest()),
+        ..SnapshotManifest::default()
     }
 }

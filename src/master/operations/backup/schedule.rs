@@ -29,6 +29,16 @@ impl Inputs {
         Self { interval: settings.snapshot_interval, keep: settings.snapshots_kept(), dir, credentials }
     }
 
+    /// Keeps the login of a bucket in `data_dir` for the commands that read snapshots. Blocks.
+    ///
+    /// # Errors
+    /// Fails if its file cannot be written.
+    pub fn save_login(self, data_dir: &Path) -> Result<(), Error> {
+        // `resolve` reports a Secret that cannot be read.
+        let Ok(credentials) = self.credentials else { return Ok(()) };
+        crate::snapshot::login::save(data_dir, self.dir.as_deref(), credentials)
+    }
+
     /// Returns the schedule, or `None` if automatic snapshots are off. Blocks briefly.
     ///
     /// # Errors

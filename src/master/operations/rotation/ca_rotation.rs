@@ -241,8 +241,8 @@ impl Authorities {
             let reasons = reasons(&behind);
             if since.elapsed() > STEP_TIMEOUT {
                 return Err(Status::failed_precondition(format!(
-                    "the rotation timed out: {reasons}. Start, repair or remove them (`hactl cluster remove`, `kubectl \
-                     delete node`); then run the same command again to resume"
+                    "the rotation timed out: {reasons}. Start or repair them, or run `hactl cluster give-up` for those \
+                     that are lost; then run the same command again to resume"
                 )));
             }
             if reasons != last_reported {

@@ -82,11 +82,10 @@ impl EncryptionKeys {
         for member in self.members.cached() {
             self.install(&member, "").await.map_err(|status| {
                 Status::failed_precondition(format!(
-                    "master {} did not accept the new key ({}), so the old one stays in use: start that master, or \
-                     remove it with `hactl cluster remove {}`",
+                    "master {0} did not accept the new key ({1}), so the old one stays in use: start that master, or \
+                     if it is lost, run `hactl cluster give-up {0}`",
                     member.name,
-                    status.message(),
-                    member.id
+                    status.message()
                 ))
             })?;
             progress.report(format!("master {} has the new key", member.name)).await;

@@ -14,6 +14,7 @@ fn cluster_with_masters(names: &[&str]) -> State {
             removed: false,
             joiner: String::new(),
             memory_bytes: 0,
+            former: None,
         };
         let (_, command) = records::registration(&state, &member, jiff::Timestamp::UNIX_EPOCH);
         state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &command);

@@ -116,13 +116,14 @@ impl SnapshotDestination {
         Ok(Self::Directory(dir))
     }
 
-    /// Like [`Self::parse`] without a Secret, for the argument of a command, which may be a relative path.
+    /// Like [`Self::parse`], for the argument of a command, which may be a relative path. A master in `data_dir` has
+    /// the login for its own bucket.
     ///
     /// # Errors
     /// The same.
-    pub fn from_argument(text: &str) -> Result<Self, Error> {
+    pub fn from_argument(text: &str, data_dir: &Path) -> Result<Self, Error> {
         if text.starts_with(S3) {
-            return Self::parse(text, None);
+            return Self::parse(text, super::login::find(data_dir, text).as_ref());
         }
         // The text is not repeated, because a signed URL is a secret.
         if text.contains("://") {

@@ -62,6 +62,10 @@ async fn objects(
     if !signed.starts_with("AWS4-HMAC-SHA256 Credential=AKID/") {
         return (StatusCode::FORBIDDEN, "not signed").into_response();
     }
+    // The rule of Amazon S3 for a bucket with object lock.
+    if method == Method::PUT && !headers.contains_key("x-amz-checksum-sha256") {
+        return (StatusCode::BAD_REQUEST, "no checksum").into_response();
+    }
     let mut objects = bucket.objects.lock();
     let mut parts = bucket.parts.lock();
     match method {
