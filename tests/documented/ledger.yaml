@@ -1,4 +1,4 @@
-# Serves the files of a local volume on m1, which no runbook may lose.
+# Each machine serves the files of its own local volume, which a runbook may lose only with that machine's disk.
 apiVersion: v1
 kind: Namespace
 metadata: {name: billing}
@@ -7,12 +7,17 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: ledger, namespace: billing}
 spec:
+  replicas: 3
   serviceName: ledger
+  podManagementPolicy: Parallel
   selector: {matchLabels: {app: ledger}}
   template:
     metadata: {labels: {app: ledger}}
     spec:
-      nodeSelector: {kubernetes.io/hostname: m1}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: ledger}}}
       terminationGracePeriodSeconds: 1
       containers:
       - name: main
@@ -26,4 +31,8 @@ spec:
 apiVersion: v1
 kind: Service
 metadata: {name: ledger, namespace: billing}
-spec: {type: NodePort, selector: {app: ledger}, ports: [{port: 80, targetPort: 8080, nodePort: 30081}]}
+spec:
+  type: NodePort
+  externalTrafficPolicy: Local
+  selector: {app: ledger}
+  ports: [{port: 80, targetPort: 8080, nodePort: 30081}]

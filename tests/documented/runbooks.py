@@ -13,6 +13,7 @@ import subprocess
 import sys
 
 from lab import CHECKOUT, CURL, LAB, ROUTER_ADDRESS, Failure, address, attempts
+from orders import Orders
 from pages import PageLab
 
 MEMBERS = ("m1", "m2", "m3")
@@ -25,12 +26,15 @@ CACHE = (CHECKOUT / "tests/documented/cache.yaml").read_text()
 
 
 class RunbookLab(PageLab):
-    """m1 to m3 are masters and nodes, and run shop.yaml. A subclass breaks the cluster in `inject`."""
+    """m1 to m3 are masters and nodes, and run shop.yaml, ledger.yaml and a database under load.
+
+    A subclass breaks the cluster in `inject`.
+    """
 
     MACHINES = MEMBERS
     HAS_LOOP_DISKS = False
-    # Whether the cluster also runs ledger.yaml, whose volume is on m1.
-    HAS_LEDGER = True
+    # The machine of the primary database.
+    PRIMARY = "m1"
     # The page that the status names after the fault, if any.
     NAMED_PAGE = None
 
@@ -38,10 +42,13 @@ class RunbookLab(PageLab):
         super().__init__(source)
         # What the operator knows, besides the page.
         self.briefing = []
+        self.orders = Orders(self, MEMBERS)
+        self.wiped = set()
 
     def start(self, directory, _machines):
         self.directory = directory
         self.prepare(self.install(directory))
+        self.orders.prepare(directory)
         self.boot(directory, self.MACHINES, self.HAS_LOOP_DISKS)
         self.recovery_key = re.search(r"AGE-SECRET-KEY-1\w+", self.create_cluster(MEMBERS))[0]
         self.give_recovery_key()
@@ -52,6 +59,10 @@ class RunbookLab(PageLab):
         if self.NAMED_PAGE:
             # Without a leader, the command prints the status and fails.
             self.shell("m1", "hactl cluster status || true", until=f"Runbook: docs/runbooks/{self.NAMED_PAGE}$")
+
+    def stop(self):
+        self.orders.stop()
+        super().stop()
 
     def prepare(self, programs):
         """Adds files to all machines before they boot. `programs` is their /usr/local/bin."""
@@ -69,12 +80,19 @@ class RunbookLab(PageLab):
     def apply(self, manifest):
         self.shell("m1", f"echo {shlex.quote(manifest)} | hactl apply -f -")
 
+    def import_images(self, machine):
+        self.shell(machine, f"tar -cC /usr/local bin/busybox | docker import - {BUSYBOX_IMAGE}")
+        self.orders.import_image(machine)
+
     def deploy(self):
+        for member in MEMBERS:
+            self.import_images(member)
         self.apply(SHOP)
-        if self.HAS_LEDGER:
-            self.shell("m1", f"tar -cC /usr/local bin/busybox | docker import - {BUSYBOX_IMAGE}")
-            self.apply(LEDGER)
-            self.shell("m1", "hactl exec -n billing ledger-0 -- busybox sh -c 'echo paid >/data/invoice'", until="")
+        self.apply(LEDGER)
+        self.orders.start(self.PRIMARY)
+        for number in range(len(MEMBERS)):
+            pod = f"ledger-{number}"
+            self.shell("m1", f"hactl exec -n billing {pod} -- busybox sh -c 'echo paid >/data/invoice'", until="")
 
     def disk(self, machine):
         """Returns the host's path of a machine's /var/lib."""
@@ -94,6 +112,8 @@ class RunbookLab(PageLab):
         for machine in machines:
             self.control(f"wipe {machine}")
             self.shell(machine, 'test -z "$(ls -A /var/lib/hactl)$(docker ps -aq)"; test ! -e /etc/hactl')
+            self.import_images(machine)
+        self.wiped.update(machines)
 
     def verify_cluster(self):
         """Three masters vote, nothing is wrong, and each machine serves the application with its Secret and data."""
@@ -103,9 +123,12 @@ class RunbookLab(PageLab):
         self.wait_for_containers()
         for member in MEMBERS:
             self.shell("router", f"{CURL} --noproxy '*' http://{address(member)}:{WEB_PORT}/", until="pod web-")
-            if self.HAS_LEDGER:
-                invoice = f"http://{address(member)}:{LEDGER_PORT}/invoice"
-                self.shell("router", f"{CURL} --noproxy '*' {invoice}", until="^paid$")
+            invoice = f"{CURL} --noproxy '*' http://{address(member)}:{LEDGER_PORT}/invoice"
+            if member in self.wiped:
+                self.shell("router", f"! {invoice}", until="error: 404")
+            else:
+                self.shell("router", invoice, until="^paid$")
+        self.orders.verify()
         self.shell("m1", "hactl cluster status --strict", until="Nothing is wrong")
 
     def wait_for_containers(self):
@@ -175,6 +198,7 @@ class LostMasterLab(RunbookLab):
     """m3 has a new, empty disk."""
 
     NAMED_PAGE = "lost-master.md"
+    PRIMARY = "m3"
 
     def inject(self):
         self.wipe("m3")
@@ -317,6 +341,8 @@ class FullDiskLab(RunbookLab):
 class StolenDiskLab(RunbookLab):
     """A thief on the router has a copy of the data dir of m3, which has a new, empty disk."""
 
+    PRIMARY = "m3"
+
     def prepare(self, programs):
         super().prepare(programs)
         shutil.copy(shutil.which("kubectl"), programs)
@@ -369,7 +395,6 @@ class UndoChangeLab(RunbookLab):
 class BucketLab(RunbookLab):
     """A healthy cluster, for the guide to snapshots. The router has an S3 server that checks signatures."""
 
-    HAS_LEDGER = False
     ENDPOINT = f"http://{ROUTER_ADDRESS}:9000"
     FOLDER = "s3://bucket/folder"
     # moto checks no credentials for these four requests.
@@ -410,10 +435,12 @@ print(key["AccessKeyId"], key["SecretAccessKey"])
 
 
 class AllMachinesLostLab(BucketLab):
-    """All three machines have new, empty disks. The lost cluster has saved its snapshots in the bucket."""
+    """All three machines have new, empty disks. The lost cluster has saved its snapshots and its database in the bucket."""
 
     def inject(self):
         super().inject()
+        repository = {"RESTIC_REPOSITORY": f"s3:{self.ENDPOINT}/bucket/orders", "RESTIC_PASSWORD": "swordfish"}
+        self.orders.back_up(self.login | repository)
         metadata = {"name": "hactl-snapshot-s3", "namespace": "kube-system"}
         self.apply(json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": self.login}))
         self.shell("m1", f"hactl settings set snapshot-dir={self.FOLDER} snapshot-interval=10s snapshot-retention=2")
@@ -424,6 +451,11 @@ class AllMachinesLostLab(BucketLab):
         self.saved = self.snapshots()
         self.briefing.append("All disks have failed, and were replaced by empty ones with hactl installed.")
         self.briefing.append(f"The snapshots are in {self.FOLDER}, region us-east-1: {self.variables()}")
+
+    def verify_cluster(self):
+        if self.wiped:
+            self.orders.restore()
+        super().verify_cluster()
 
     def snapshots(self):
         return {entry["file"] for entry in json.loads(self.shell("m1", self.list_command()))}
