@@ -53,8 +53,8 @@ class Orders:
         self.apply(json.dumps({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}))
         keys = ("password", "replication-password", "patroni-password")
         self.apply(secret("postgres", dict.fromkeys(keys, PASSWORD)))
-        ports = "  ports: [{name: postgresql, port: 5432"
-        published = f"  type: NodePort\n{ports}, nodePort: {PORT}"
+        ports = "\n  ports: [{name: postgresql, port: 5432"
+        published = f"\n  type: NodePort{ports}, nodePort: {PORT}"
         self.apply(manifest("postgresql/patroni.yaml").replace(ports, published, 1))
         self.wait_for_replicas()
 

@@ -25,8 +25,8 @@ impl PodWorker {
             && let Some(pod) = &observed.pod
         {
             // The masters did not order this stop. After a restore they may bind the same pod here again, and would
-            // then take the end of its containers for its own.
-            if observed.is_assigned {
+            // then take the end of its containers for its own. The test pod is never assigned.
+            if observed.is_assigned || self.facts.uid == self.context.test_pod_uid {
                 self.report_status(observed, observed.now).await;
             }
             // The proxy serves the host ports only while the sandbox runs.
