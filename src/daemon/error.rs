@@ -31,7 +31,7 @@ pub enum Error {
     Master(#[from] master::Error),
     /// A restore, a recovery or a replacement must not go ahead.
     #[error(transparent)]
-    Refused(#[from] crate::recovery::Refusal),
+    Refused(#[from] crate::recovery_refusal::Refusal),
     /// The cloud provider cannot be used with these settings.
     #[error(transparent)]
     Cloud(BoxError),

@@ -30,6 +30,7 @@ pub mod preflight;
 pub mod prepare;
 pub mod process;
 pub mod recovery;
+mod recovery_refusal;
 pub mod roles;
 mod routes;
 pub mod settings;

@@ -16,7 +16,7 @@ const CONTROL: &[&[&str]] = &[
     // The write path, which knows no controller.
     &["admission"],
     // The planners.
-    &["scheduler", "maintenance", "autoscaler", "controllers", "cloud"],
+    &["scheduler", "maintenance", "autoscaler", "controllers", "cloud", "recovery"],
     // What checks and explains them.
     &["invariants", "diagnosis", "what_if"],
 ];

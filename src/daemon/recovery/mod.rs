@@ -16,11 +16,10 @@ mod aside;
 pub mod decide;
 pub mod masters;
 pub mod observe;
-mod refusal;
 pub(crate) mod rejoin;
 pub mod target;
 #[cfg(test)]
 mod tests;
 
 pub use self::aside::Aside;
-pub use self::refusal::{REJOIN_WARNING, Refusal};
+pub use crate::recovery_refusal::{REJOIN_WARNING, Refusal};

@@ -24,7 +24,6 @@ use state::{Command, Key, RaftEntryId, Revision, State, StoreTransactionOp};
 
 use crate::config::{BootstrapFile, api_hosts, shared_ips};
 use crate::membership::bootstrap::write_kubeconfig;
-use crate::operations::backup::capture;
 use crate::peers::port_probe;
 use crate::pki::key_files::{self, MasterKeys};
 use crate::pki::{local_certificates, trust};
@@ -125,7 +124,8 @@ pub fn is_later_than(state: &State, epoch: u64, saved: &SnapshotFileHeader) -> b
 pub fn save_offline(file: &Path, cluster_id: &str, epoch: u64, state: &State, keys: &MasterKeys) -> Result<(), Error> {
     let Some(snapshot_keys) = records::snapshot_keys(state) else { return Ok(()) };
     let header = content::header(state, cluster_id, epoch, unix_now(), &snapshot_keys.recipient);
-    let manifest = capture::manifest(&header, &snapshot_keys, &keys.issuers()?, keys.data_keys.to_json()?);
+    let manifest =
+        content::manifest(&header, &snapshot_keys.authentication_key, &keys.issuers()?, keys.data_keys.to_json()?);
 
     let write = || {
         let replacement = base::fs::Replacement::create(file, 0o600)?;

@@ -118,8 +118,8 @@ mod tests {
         state.apply(RaftEntryId::default(), &report(&state).expect("a write"));
         assert!(report(&state).is_none());
 
-        let messages = Vec::from_iter(problems(&state).map(|problem| problem.message));
-        assert_eq!(messages.len(), 1);
-        assert!(messages[0].ends_with("data dir: pvc-3 (of the claim shop/data)"), "{messages:?}");
+        let found = Vec::from_iter(problems(&state));
+        assert_eq!(Vec::from_iter(found.iter().map(|problem| problem.code)), [Code::VolumeWithoutClaim]);
+        assert!(found[0].message.ends_with("data dir: pvc-3 (of the claim shop/data)"), "{found:?}");
     }
 }

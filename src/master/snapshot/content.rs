@@ -15,6 +15,7 @@ use std::io::{self, BufReader, Read, Write};
 
 use bytes::Bytes;
 use prost::Message;
+use rpc::pki::CertificateAuthorities;
 use state::{State, StateLoader};
 
 use super::format::{SnapshotChunkTotals, SnapshotFileHeader, SnapshotFileReader, SnapshotFileWriter};
@@ -101,6 +102,25 @@ pub fn header(state: &State, cluster_id: &str, epoch: u64, created: i64, recipie
         version: env!("CARGO_PKG_VERSION").to_owned(),
         state_hash: format!("{:032x}", state.hash()),
         objects: state.len() as u64,
+    }
+}
+
+/// Returns the manifest of the snapshot with this header, without the settings.
+pub(crate) fn manifest(
+    header: &SnapshotFileHeader,
+    authentication_key: &key::AuthenticationKey,
+    issuers: &CertificateAuthorities,
+    data_keys: Vec<u8>,
+) -> SnapshotManifest {
+    let bundles = issuers.bundles();
+    SnapshotManifest {
+        peer_issuer_pem: bundles.peer,
+        node_issuer_pem: bundles.node,
+        client_issuer_pem: bundles.client,
+        master_secrets: serde_json::json!(issuers.keys_pem()).to_string().into_bytes(),
+        data_keys,
+        header_hmac: authentication_key.sign(&header.digest()),
+        ..SnapshotManifest::default()
     }
 }
 

@@ -221,8 +221,8 @@ impl WaitReason {
             (Self::LocalVolume, OutageState::Unreachable | OutageState::OutOfService) => Some(format!(
                 "A pod with a local volume cannot move: its data is on {node}, and it resumes when that machine \
                  returns. Only if the machine is gone for good, run `hactl cluster give-up {node}`: the pod starts \
-                 empty elsewhere. Do not delete the claim: its data is then deleted with the pod, even if the machine \
-                 has returned"
+                 empty elsewhere, which gives up that data and cannot be undone. Do not delete the claim: its data is \
+                 then deleted with the pod, even if the machine has returned"
             )),
             (Self::FencingLease, OutageState::Unreachable) => Some(
                 "A pod that runs at most once moves by itself when its fencing lease has expired and its volumes \

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replica::Replica;
-use rpc::pki::{CertificateAuthorities, unix_now};
+use rpc::pki::unix_now;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -13,7 +13,7 @@ use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::token_signing;
 use crate::pki::trust::CertificateManager;
 use crate::snapshot::source::SnapshotFileInputs;
-use crate::snapshot::{SnapshotFileHeader, SnapshotManifest, content};
+use crate::snapshot::{SnapshotManifest, content};
 use crate::storage::records;
 
 /// Maximum wait for the snapshot that is being saved.
@@ -49,7 +49,7 @@ impl Capturer {
         let data_keys = self.keys.to_json().map_err(|error| Status::internal(error.to_string()))?;
         let manifest = SnapshotManifest {
             settings: config.cluster_settings.current().for_nodes(),
-            ..manifest(&header, &keys, &self.trust.signing_cas(), data_keys)
+            ..content::manifest(&header, &keys.authentication_key, &self.trust.signing_cas(), data_keys)
         };
         Ok(SnapshotFileInputs { header, state, manifest, _permit: permit })
     }
@@ -61,24 +61,5 @@ impl Capturer {
         let signing_keys = Vec::from_iter(state.list(token_signing::RESOURCE, None).map(|(key, _)| &key.name));
         let all = (recipient, records::active_cas(&state), records::active_key(&state), signing_keys);
         rpc::pki::fingerprint(format!("{all:?}").as_bytes())
-    }
-}
-
-/// Returns the manifest of the snapshot with this header, without the settings.
-pub(crate) fn manifest(
-    header: &SnapshotFileHeader,
-    keys: &records::SnapshotKeys,
-    issuers: &CertificateAuthorities,
-    data_keys: Vec<u8>,
-) -> SnapshotManifest {
-    let bundles = issuers.bundles();
-    SnapshotManifest {
-        peer_issuer_pem: bundles.peer,
-        node_issuer_pem: bundles.node,
-        client_issuer_pem: bundles.client,
-        master_secrets: serde_json::json!(issuers.keys_pem()).to_string().into_bytes(),
-        data_keys,
-        header_hmac: keys.authentication_key.sign(&header.digest()),
-        ..SnapshotManifest::default()
     }
 }
