@@ -64,7 +64,7 @@ pub struct LabRunner {
     serving_master: AtomicUsize,
     /// By machine. The lock is held during a boot, and while a fault begins or ends.
     power: BTreeMap<String, Mutex<Power>>,
-    /// The masters that a restore or recovery has left behind, until `hactl cluster replace` is first tried on them.
+    /// The masters that a restore or recovery has left behind, until their rejoin is first waited for.
     outdated: parking_lot::Mutex<BTreeSet<String>>,
 }
 

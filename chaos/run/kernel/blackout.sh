@@ -101,8 +101,6 @@ best=$(grep -owE 'vm[23]?' <<<"$remedy" | tail -n 1)
 expect "the best copy is on" "$best" vm2
 quietly "$best" "$(grep -o 'hactl cluster recover[^`]*' <<<"$remedy") --yes"
 cat "$lab/output"
-replace=$(grep -m 1 -o '^  hactl cluster replace.*' "$lab/output")
-for name in vm vm3; do quietly $name "$replace"; done
 
 expect_on_all_masters durable
 lost=$(count_lost acknowledged)

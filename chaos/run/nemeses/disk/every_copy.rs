@@ -102,7 +102,6 @@ async fn start_or_recover(context: &NemesisContext, masters: &[String]) -> Resul
     let printed = context.target.shell(best, &command).await?;
     // The command has stopped the master. This waits until its process is gone.
     context.target.signal(best, ProcessSignal::Kill).await?;
-    ensure!(printed.contains("hactl cluster replace"), "no advice for the other masters in {printed:?}");
 
     let kept = announced_revision(&printed).with_context(|| format!("no revision in {printed:?}"))?;
     let saved = last_kept_write(&context.history.record().operations, kept);
