@@ -237,6 +237,7 @@ impl HostileNode {
                 duplicate: false,
                 sessions: u64::MAX,
             }),
+            survivors: None,
             resume: Some(pb::Resume { objects: self.kept.keys().copied().collect() }),
         }
     }

@@ -27,7 +27,7 @@ use crate::object::{query, record, write};
 use crate::{ReconcileContext, WriteBatch};
 
 /// The finalizer that keeps a claim while a pod uses it.
-pub(crate) const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
+pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 /// The finalizer that keeps a volume while it is bound or its data is being removed.
 pub(crate) const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// The finalizer that keeps a VolumeAttributesClass while a volume or claim uses it.

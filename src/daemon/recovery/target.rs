@@ -21,6 +21,8 @@ pub struct Request<'a> {
     pub is_node: bool,
     /// Whether the original cluster lives on.
     pub is_rehearsal: bool,
+    /// Whether all that the cluster knows now is ignored.
+    pub is_snapshot_only: bool,
     /// Settings that replace those of the machine and of the snapshot.
     pub flags: &'a SettingFlags,
 }
@@ -72,6 +74,7 @@ impl Target {
             cluster_settings,
             lifetimes: config::lifetimes(&settings),
             is_rehearsal: request.is_rehearsal,
+            asks_nodes: !request.is_snapshot_only,
         };
         let recorded = prepare::settings_to_record(given, settings.immutable_values());
         Ok(Self { settings, options, recorded })

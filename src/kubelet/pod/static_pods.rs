@@ -193,7 +193,16 @@ fn pod(file: &str, text: &str, config: &Config) -> Result<CachedObject, Manifest
     }
     let json = JsonText::from_slice(pod.to_string().as_bytes()).map_err(invalid)?;
     let namespace = meta::namespace(&pod).into();
-    Ok(CachedObject { resource: STATIC_PODS.into(), namespace, name, uid, revision: 0, json, node_fit: None })
+    Ok(CachedObject {
+        resource: STATIC_PODS.into(),
+        namespace,
+        name,
+        uid,
+        revision: 0,
+        json,
+        node_fit: None,
+        proof: String::new(),
+    })
 }
 
 fn parse(object: &CachedObject) -> Value {

@@ -114,6 +114,9 @@ enum SessionError {
          or recovery; remove it"
     )]
     OlderEpoch { address: String, theirs: u64, ours: u64 },
+    /// The master is of a later epoch, and must first learn what this node has.
+    #[error("the cluster was restored or recovered")]
+    LaterEpoch(u64),
     /// The wire versions of the master and this node do not overlap.
     #[error("{0}")]
     Incompatible(rpc::version::VersionMismatch),
@@ -227,6 +230,7 @@ impl KubeletSession {
         let mut attempts = Attempts::new();
         let mut can_resume = false;
         let mut is_redirected = false;
+        let mut latest_epoch = 0;
         loop {
             if self.pinned_masters.has_changed().unwrap_or(false) {
                 self.pinned_masters.mark_unchanged();
@@ -235,10 +239,14 @@ impl KubeletSession {
 
             let timeout = if is_redirected { REDIRECT_WELCOME_TIMEOUT } else { attempts.welcome_timeout };
             is_redirected = false;
-            let reason = match self.run_once(timeout, &mut can_resume).await {
+            let reason = match self.run_once(timeout, latest_epoch, &mut can_resume).await {
                 ExitReason::Broken(SessionError::PodManagerStopped, _) => return,
                 // No master was tried, so none has failed.
                 ExitReason::Broken(SessionError::Connect(ConnectError::Throttled), _) => continue,
+                ExitReason::Broken(SessionError::LaterEpoch(epoch), _) => {
+                    latest_epoch = epoch;
+                    continue;
+                }
                 ExitReason::Broken(SessionError::Redirected(address), _) => {
                     tracing::info!(master = address, "moving the session to a master with fewer nodes");
                     if let Some(masters) = self.uplink.client() {
@@ -343,8 +351,11 @@ impl KubeletSession {
         });
     }
 
-    /// Opens and runs one session. `can_resume` is whether an earlier one has delivered a full assignment.
-    async fn run_once(&self, timeout: Duration, can_resume: &mut bool) -> ExitReason {
+    /// Opens and runs one session. `latest_epoch` is the last one that a master has named, and `can_resume` is whether
+    /// an earlier session has delivered a full assignment.
+    async fn run_once(&self, timeout: Duration, latest_epoch: u64, can_resume: &mut bool) -> ExitReason {
+        let (followed_epoch, followed_revision) = self.store.position();
+        let is_behind = followed_epoch < latest_epoch || followed_revision == 0;
         let offer = can_resume.then(|| Offer::new(&self.store));
         let machine = self.claim.current();
         let opening = async {
@@ -364,6 +375,7 @@ impl KubeletSession {
                 instance: self.instance.clone(),
                 machine: machine.clone(),
                 resume: offer.as_ref().map(Offer::to_message),
+                survivors: is_behind.then(|| resume::survivors(&self.store)),
             };
             let first = message(Up::Hello(hello));
             // The channel is empty and its receiver is alive, so this cannot fail.
@@ -407,6 +419,9 @@ impl KubeletSession {
         }
 
         self.store.set_epoch_proof(String::from_utf8_lossy(&welcome.epoch_proof).into_owned());
+        if welcome.epoch > epoch && !is_behind {
+            return ExitReason::Broken(SessionError::LaterEpoch(welcome.epoch), true);
+        }
         self.store.removed_in_epoch.send_replace(None);
         self.record_welcome(&address, machine.as_ref());
         tracing::info!(master = %address, "session opened");

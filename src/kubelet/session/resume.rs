@@ -1,15 +1,21 @@
-//! Offers a new master the objects that the node already has, and completes its first assignment with them.
+//! Offers a new master the objects that the node already has, and completes its first assignment with them. The master
+//! of a later epoch may have lost some, and gets them whole.
 //!
 //! **Invariant:** the pod manager gets the same full assignment as without a resume, or none. The offered objects are
 //! held here, because assignments of the previous session may still change the store.
 
 use std::collections::BTreeMap;
 
+use prost::Message as _;
 use rpc::pb;
 use rpc::resume::{MAX_FINGERPRINTS, fingerprint};
 
 use super::SessionError;
 use crate::store::Store;
+use crate::store::checkpoint::CachedObject;
+
+/// Maximum size of the objects in [`survivors`]. A master accepts a Hello of 4 MiB.
+const MAX_SURVIVOR_BYTES: usize = 3 << 20;
 
 /// The objects that a Hello has offered, by their fingerprints.
 #[derive(Default)]
@@ -21,16 +27,8 @@ impl Offer {
         let (epoch, objects) = store.assigned_objects();
         let mut offered = BTreeMap::new();
         for object in objects.into_iter().filter(|object| object.node_fit.is_none()).take(MAX_FINGERPRINTS) {
-            let name = pb::ObjectName {
-                resource: object.resource,
-                namespace: object.namespace,
-                name: object.name,
-                uid: object.uid,
-            };
-            let revision = object.revision;
-            let id = fingerprint(epoch, &name, revision);
-            let json = object.json.to_bytes();
-            offered.insert(id, pb::AssignedObject { name: Some(name), revision, json, node_fit: None });
+            let (name, object) = as_assigned(object);
+            offered.insert(fingerprint(epoch, &name, object.revision), object);
         }
         Self(offered)
     }
@@ -49,4 +47,25 @@ impl Offer {
         }
         Ok(assignment)
     }
+}
+
+/// Returns what the node still has of its last assignment. Volumes come first, because they hold data.
+pub(super) fn survivors(store: &Store) -> pb::Survivors {
+    let pods = store.objects_of("pods");
+    let pod_uids = pods.iter().map(|pod| pod.uid.clone()).collect();
+    let unfinished = pods.into_iter().filter(|pod| !store.pod_checkpoint(&pod.uid).finished);
+    let storage = [store.objects_of("persistentvolumes"), store.objects_of("persistentvolumeclaims")].concat();
+
+    let mut bytes = 0;
+    let objects = storage.into_iter().chain(unfinished).map(|object| as_assigned(object).1).take_while(|object| {
+        bytes += object.encoded_len();
+        bytes <= MAX_SURVIVOR_BYTES
+    });
+    pb::Survivors { pod_uids, objects: objects.collect() }
+}
+
+fn as_assigned(object: CachedObject) -> (pb::ObjectName, pb::AssignedObject) {
+    let CachedObject { resource, namespace, name, uid, revision, json, proof, .. } = object;
+    let name = pb::ObjectName { resource, namespace, name, uid };
+    (name.clone(), pb::AssignedObject { name: Some(name), revision, json: json.to_bytes(), node_fit: None, proof })
 }

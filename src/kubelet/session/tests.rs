@@ -189,7 +189,13 @@ fn assignment(revision: u64) -> pb::Assignment {
         "spec": { "containers": [{ "name": "web", "image": "hactl.local/sample:1" }] } });
     let name =
         pb::ObjectName { resource: "pods".into(), namespace: "default".into(), name: "web".into(), uid: "u1".into() };
-    let object = pb::AssignedObject { name: Some(name), revision: 5, json: pod.to_string().into(), node_fit: None };
+    let object = pb::AssignedObject {
+        name: Some(name),
+        revision: 5,
+        json: pod.to_string().into(),
+        node_fit: None,
+        proof: String::new(),
+    };
     pb::Assignment {
         epoch: 1,
         revision,

@@ -87,6 +87,9 @@ pub struct CachedObject {
     /// Result of the master's admission checks. Set only for a pending pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_fit: Option<FitResult>,
+    /// The masters' proof that they have sent exactly this, or empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub proof: String,
 }
 
 /// The properties by which NetworkPolicies select a pod.
@@ -343,6 +346,7 @@ mod tests {
             revision: 3,
             json,
             node_fit: None,
+            proof: String::new(),
         };
         let checkpoint = KubeletCheckpoint { revision: 7, objects: vec![object], ..KubeletCheckpoint::default() };
         store.save(&checkpoint).expect("saved");

@@ -249,6 +249,7 @@ mod tests {
             revision: 1,
             json: (&json!({"metadata": {"name": name}, "spec": spec})).into(),
             node_fit: None,
+            proof: String::new(),
         }
     }
 

@@ -386,6 +386,7 @@ mod tests {
             revision: 1,
             json: (&json!({"metadata": {"name": "web"}, "status": {"conditions": [condition]}})).into(),
             node_fit: None,
+            proof: String::new(),
         };
         let checkpoint = KubeletCheckpoint { objects: vec![service], ..Default::default() };
         let store = Store::new(checkpoint, "n", Default::default(), 1);

@@ -82,7 +82,16 @@ mod tests {
         let resource = resource.into();
         let namespace = namespace.into();
         let json = (&json).into();
-        CachedObject { resource, namespace, name: name.into(), uid: name.into(), revision: 1, json, node_fit: None }
+        CachedObject {
+            resource,
+            namespace,
+            name: name.into(),
+            uid: name.into(),
+            revision: 1,
+            json,
+            node_fit: None,
+            proof: String::new(),
+        }
     }
 
     /// Returns a store with the claims `local`, `once` and `many`, in which only the pod `replica` may overlap.

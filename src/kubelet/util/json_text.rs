@@ -99,6 +99,7 @@ mod tests {
                 revision: 1,
                 json: JsonText::from_slice(text.as_bytes()).expect(text),
                 node_fit: None,
+                proof: String::new(),
             };
             let written = to_vec(&KubeletCheckpoint { objects: vec![object], ..Default::default() }).expect(text);
             assert!(String::from_utf8_lossy(&written).contains(&format!(r#""json":{text}"#)), "{text}");

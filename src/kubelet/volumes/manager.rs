@@ -409,6 +409,7 @@ mod tests {
             revision: 1,
             json: (&json).into(),
             node_fit: None,
+            proof: String::new(),
         };
         source["claimRef"] = json!({"uid": "c"});
         let objects = vec![

@@ -86,6 +86,8 @@ pub struct SnapshotRestoreOptions {
     pub lifetimes: CertificateLifetimes,
     /// Whether the original cluster lives on, so that its masters must not be told of the new epoch.
     pub is_rehearsal: bool,
+    /// Whether nodes may bring back their pods and volumes if the cluster's last state is not known.
+    pub asks_nodes: bool,
 }
 
 /// The result of a restore or recovery: the identity and initial state of the new epoch.
@@ -112,9 +114,8 @@ pub struct ClusterRecoverySummary {
 /// Returns whether `state`, of `epoch`, has seen everything that the snapshot with this header has. It has not if it
 /// is older, or if a restore or a recovery has skipped the time at which the snapshot was saved.
 pub fn is_later_than(state: &State, epoch: u64, saved: &SnapshotFileHeader) -> bool {
-    let position = (saved.epoch, saved.revision);
-    let is_skipped = |gap: GapRecord| position > (gap.epoch, gap.revision) && saved.epoch < gap.until_epoch;
-    (epoch, state.revision()) >= position && !records::gap(state).is_some_and(is_skipped)
+    let is_skipped = records::gap(state).is_some_and(|gap| gap.contains(saved.epoch, saved.revision));
+    (epoch, state.revision()) >= (saved.epoch, saved.revision) && !is_skipped
 }
 
 /// Writes a snapshot file of `state`, as its cluster would. Does nothing if that has no recovery key. Blocks.
@@ -157,7 +158,12 @@ pub fn restore(
         keys.data_keys.merge(&saved_keys.data_keys);
         keys
     } else {
-        let gap = GapRecord { epoch: header.epoch, revision: header.revision, until_epoch: epoch };
+        let gap = GapRecord {
+            epoch: header.epoch,
+            revision: header.revision,
+            until_epoch: epoch,
+            asks_nodes: options.asks_nodes,
+        };
         commands.push(records::record_gap(&gap, now));
         saved_keys
     };
@@ -344,7 +350,7 @@ pub fn recover(
         if offline.changed_at_ms > 0 { now.as_millisecond().saturating_sub(offline.changed_at_ms) } else { 0 };
     let revision_bump = revision_bump(Duration::from_millis(u64::try_from(lost_ms).unwrap_or(0)));
     let beginning = recovery::EpochStart { at: offline.next_position(), revision_bump };
-    let gap = GapRecord { epoch: last_epoch, revision: offline.state.revision(), until_epoch: epoch };
+    let gap = GapRecord { epoch: last_epoch, revision: offline.state.revision(), until_epoch: epoch, asks_nodes: true };
     let mut commands =
         vec![records::remove_members(&offline.state, Some(member.id), true, now), records::record_gap(&gap, now)];
     // What is readable may end before this master joined, and its ID must not be given to another.
@@ -490,7 +496,7 @@ mod tests {
     #[test]
     fn a_state_knows_the_snapshots_of_its_own_past() {
         let mut state = State::default();
-        let gap = GapRecord { epoch: 1, revision: 50, until_epoch: 7 };
+        let gap = GapRecord { epoch: 1, revision: 50, until_epoch: 7, asks_nodes: true };
         state.apply(RaftEntryId::default(), &records::record_gap(&gap, jiff::Timestamp::UNIX_EPOCH));
         state.discard_history(99);
         for (epoch, revision, expected) in

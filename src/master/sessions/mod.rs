@@ -29,12 +29,14 @@ mod node_fit;
 mod overlap;
 mod ownership;
 mod pings;
+mod proofs;
 mod rate_limits;
 pub(crate) mod reports;
 pub mod rollback;
 mod session;
 pub(crate) mod stream_relay;
 mod streams;
+mod survivors;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transitions;
@@ -152,6 +154,8 @@ base::thread_safe! {
         claims: ownership::PendingNodeTakeovers,
         baseline: Mutex<Option<rollback::Baseline>>,
         writer_holds: Mutex<holds::HoldCache>,
+        /// Held while an object is taken back from a node.
+        adoption: tokio::sync::Mutex<()>,
         /// The round-trip time between the masters.
         master_round_trip: Mutex<Duration>,
         usages: usage::ReportCache,
@@ -202,6 +206,7 @@ impl SessionManager {
             claims: ownership::PendingNodeTakeovers::default(),
             baseline: Mutex::default(),
             writer_holds: Mutex::default(),
+            adoption: tokio::sync::Mutex::default(),
             master_round_trip: Mutex::default(),
             usages: usage::ReportCache::default(),
             next_serial: AtomicU64::new(1),
@@ -268,6 +273,14 @@ impl SessionManager {
         self.replica().local_state()
     }
 
+    async fn confirmed_state(&self) -> Result<Arc<State>, Status> {
+        self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    fn prover(&self, uid: &str) -> proofs::Prover {
+        proofs::Prover { encryptor: self.0.deps.encryptor.clone(), uid: uid.to_owned() }
+    }
+
     fn now(&self) -> jiff::Timestamp {
         (self.0.deps.now)()
     }
@@ -326,7 +339,7 @@ impl SessionManager {
             )));
         }
 
-        let mut state = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut state = self.confirmed_state().await?;
         if let Err(status) = check_node(&state, &name, &uid) {
             return Err(rpc::revocation::with_removal(status, self.record_rejected_node(&state, &name, &uid)));
         }
@@ -349,13 +362,14 @@ impl SessionManager {
         };
         if !ownership::is_holder(&state, &name, machine.as_deref()) {
             // The machine was recorded just now.
-            state = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+            state = self.confirmed_state().await?;
             if !ownership::is_holder(&state, &name, machine.as_deref()) {
                 return Err(Status::unavailable(format!("another machine has claimed node {name} meanwhile")));
             }
         }
 
         let is_ahead = self.detect_rollback(&state, &hello).await?;
+        let state = self.adopt_survivors(state, &hello).await?;
 
         let deps = &self.0.deps;
         let repeat_delay_ms = self.repeat_delay_ms(&state, &hello);
@@ -386,7 +400,7 @@ impl SessionManager {
             older.ended.cancel();
         }
 
-        let prover = rollback::Prover { encryptor: deps.encryptor.clone(), uid: uid.clone() };
+        let prover = self.prover(&uid);
         let (assignments, assignment_stream) = mpsc::channel(1);
         let session = Session {
             sessions: self.clone(),
@@ -402,7 +416,7 @@ impl SessionManager {
 
         let assignments = ReceiverStream::new(assignment_stream)
             .filter(move |_| std::future::ready(!is_ahead))
-            .map(move |assignment| prover.add_proof(assignment))
+            .map(move |assignment| prover.add_proofs(assignment))
             .map(|assignment| Ok(pb::MasterMessage { message: Some(Down::Assignment(assignment)) }));
         // All other messages take priority over assignments, which can be large.
         let first = |(): &mut ()| PollNext::Left;

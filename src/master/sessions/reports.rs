@@ -66,6 +66,11 @@ pub fn of_node(state: &State, node: &Record) -> Option<NodeReport> {
     records::spec(state.get(&key(&node.header.uid))?)
 }
 
+/// Returns whether the node with this name has last reported in an epoch before `epoch`.
+pub(super) fn is_behind(state: &State, node: &str, epoch: u64) -> bool {
+    state.get(&Key::node(node)).and_then(|node| of_node(state, node)).is_some_and(|report| report.epoch < epoch)
+}
+
 /// Returns the reports of the nodes that are not known to be off. Its cost grows with the cluster.
 pub fn in_service(state: &State) -> impl Iterator<Item = NodeReport> {
     let nodes = state.list(NODES, None).filter(|(_, node)| !taints::is_out_of_service(node));

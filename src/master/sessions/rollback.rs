@@ -9,10 +9,8 @@
 //! **Invariant:** a node that lies about its revision affects only itself, and the status blames only that node.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use control::context::SecretEncryptor;
 use problem::{Code, Problem, Subject};
 use rpc::pb;
 use serde::{Deserialize, Serialize};
@@ -44,41 +42,6 @@ impl Finding {
     fn is_current(&self, state: &State, node: &str, epoch: u64) -> bool {
         self.epoch == epoch && state.get(&Key::node(node)).is_some_and(|node| node.header.uid == self.uid)
     }
-}
-
-/// Adds the proofs to the assignments of the Node `uid`. A proof is a key's ID and the authentication tag of a
-/// [`statement`]. It uses the keys for Secrets, because all masters have them and they are not in the store.
-pub(super) struct Prover {
-    pub encryptor: Arc<dyn SecretEncryptor>,
-    pub uid: String,
-}
-
-impl Prover {
-    /// Sets `revision_proof` in the last part of an assignment. Pods do not wait for a key that this master lacks.
-    pub fn add_proof(&self, mut assignment: pb::Assignment) -> pb::Assignment {
-        if assignment.is_partial {
-            return assignment;
-        }
-        match self.encryptor.encrypt(&statement(&self.uid, assignment.epoch, assignment.revision), &[]) {
-            Ok(Some((key, tag))) => assignment.revision_proof = format!("{key}:{}", hex::encode(tag)),
-            Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "failed to prove the revision of an assignment"),
-        }
-        assignment
-    }
-}
-
-/// Returns the text that a proof authenticates. It names the Node, so that no other can present the proof.
-fn statement(uid: &str, epoch: u64, revision: Revision) -> String {
-    format!("node {uid} was sent revision {revision} of epoch {epoch}")
-}
-
-/// Returns whether a master has sent the node the revision that it claims. A key that was made after the rolled-back
-/// disk's image cannot be checked.
-fn has_valid_proof(encryptor: &dyn SecretEncryptor, hello: &pb::Hello) -> bool {
-    let Some((key, tag)) = hello.revision_proof.rsplit_once(':') else { return false };
-    let Ok(tag) = hex::decode(tag) else { return false };
-    encryptor.decrypt(key, &statement(&hello.uid, hello.epoch, hello.revision), &tag).is_ok()
 }
 
 /// The first confirmed state of this process. While it is the only master, a node that it has not served yet cannot
@@ -149,7 +112,7 @@ impl SessionManager {
             limit
         };
 
-        let is_proven = has_valid_proof(&*self.0.deps.encryptor, hello);
+        let is_proven = self.prover(&hello.uid).was_sent_revision(hello);
         let finding =
             Finding { uid: hello.uid.clone(), epoch, node_revision: hello.revision, store_revision, is_proven };
         let command = records::command(Vec::new(), records::put(key, &finding, false, self.now()), self.now());

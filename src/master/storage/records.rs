@@ -299,6 +299,16 @@ pub struct GapRecord {
     pub revision: state::Revision,
     /// The epoch that continued from that state.
     pub until_epoch: u64,
+    /// Whether the nodes may bring back what they know of these changes.
+    #[serde(default)]
+    pub asks_nodes: bool,
+}
+
+impl GapRecord {
+    /// Returns whether this revision of this epoch is among the lost changes.
+    pub fn contains(&self, epoch: u64, revision: state::Revision) -> bool {
+        (epoch, revision) > (self.epoch, self.revision) && epoch < self.until_epoch
+    }
 }
 
 /// Returns the last gap in the cluster's history, if it has one.

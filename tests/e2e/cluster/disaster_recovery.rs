@@ -30,8 +30,6 @@ fn wait_for_ready_nodes(local: &LocalTestCluster) {
 fn containers_keep_running_through_snapshot_restore_and_quorum_recovery() {
     let local = LocalTestCluster::up(3, 2);
     deploy_web(&local, "4");
-    let before = containers(&local);
-    assert_eq!(before.len(), 4);
 
     // All masters are lost; only the nodes and a snapshot file remain.
     let file = local.dir().join("all.snapshot");
@@ -39,6 +37,10 @@ fn containers_keep_running_through_snapshot_restore_and_quorum_recovery() {
     let file = file.to_str().expect("a path");
     let key = key.to_str().expect("a path");
     local.ok(&["cluster", "snapshot", "save", file]);
+    local.kubectl(&["drain", "node-1", "--timeout=180s"]);
+    local.kubectl(&["rollout", "status", "deployment/web", "--timeout=180s"]);
+    let before = containers(&local);
+    assert_eq!(before.len(), 4);
     for master in local.masters() {
         local.ok(&["local", "kill", &master]);
         std::fs::remove_dir_all(local.dir().join(master)).expect("remove");
@@ -47,7 +49,10 @@ fn containers_keep_running_through_snapshot_restore_and_quorum_recovery() {
     local.ok(&command.iter().map(String::as_str).collect::<Vec<_>>());
     local.ok(&["local", "start", "master-1"]);
     wait_for_ready_nodes(&local);
-    assert_eq!(containers(&local), before, "the snapshot knows them all");
+    eventually("the pods that have moved since the snapshot are back in the API", || {
+        let nodes = local.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].spec.nodeName}"]);
+        if nodes == ["node-2"; 4].join(" ") && containers(&local) == before { Ok(()) } else { Err(nodes) }
+    });
 
     // Two of three masters are lost for good.
     local.ok(&["local", "up", "--masters", "3", "--nodes", "2"]);

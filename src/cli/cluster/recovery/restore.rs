@@ -60,7 +60,7 @@ pub struct SnapshotRestoreArgs {
     /// Do not ask for confirmation before replacing the cluster state on this machine
     #[arg(long)]
     yes: bool,
-    /// Ignore what the cluster knows now, as on a new machine: deleted Nodes and revoked access return
+    /// Ignore what the masters and nodes know now: deleted Nodes and revoked access return
     #[arg(long)]
     snapshot_only: bool,
     /// Try the snapshot on a spare machine: save no snapshots, and leave the masters of the real cluster alone
@@ -186,6 +186,7 @@ impl SnapshotRestoreArgs {
             advertise: self.advertise.as_deref().or(is_new_local.then_some("127.0.0.1")),
             is_node: self.node,
             is_rehearsal: self.rehearsal,
+            is_snapshot_only: self.snapshot_only,
             flags,
         };
         Ok(Target::resolve(facts, opened, request)?)
@@ -346,7 +347,7 @@ fn print_outcome(
     init::print_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG));
 
     if !restored.has_kept_facts {
-        println!("\nAll changes after the snapshot was saved are gone, and no application holds a lock.");
+        println!("\nThe configuration is that of the snapshot, and no application holds a lock.");
         println!("Revoke again any access that you have revoked since.");
     }
     if aftermath.has_other_masters && !aftermath.reverts_issuers {

@@ -527,6 +527,7 @@ fn merge_assignment(objects: &mut ObjectsByKey, assignment: pb::Assignment) -> (
             revision: assigned.revision,
             json,
             node_fit: assigned.node_fit.map(Into::into),
+            proof: assigned.proof,
         };
         named.insert(object_key);
         match objects.insert(key(&object), object.clone()) {

@@ -8,6 +8,7 @@ mod heartbeats;
 mod node_writes;
 mod old_store;
 mod successors;
+mod survivors;
 mod volumes;
 
 use control::context::EncryptionError;

@@ -106,6 +106,7 @@ fn assigned(resource: &str, revision: u64, object: &Value) -> pb::AssignedObject
         revision,
         json: object.to_string().into(),
         node_fit: None,
+        proof: String::new(),
     }
 }
 

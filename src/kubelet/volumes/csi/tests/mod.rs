@@ -113,6 +113,7 @@ impl CsiNodeFixture {
             revision: 1,
             json: (&json).into(),
             node_fit: None,
+            proof: String::new(),
         };
         self.store.update_checkpoint(|_, objects| objects.insert(crate::store::key(&object), object));
         self.store.objects_changed.send_replace(());
