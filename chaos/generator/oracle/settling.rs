@@ -49,6 +49,10 @@ fn find_wrong_pods(history: &History, last: &Sample, application: &Application) 
     if had_hog(history) {
         pods.retain(|pod| pod.end_reason.as_deref() != Some("Evicted"));
     }
+    // So does one that a restore has brought back after its node had stopped it for a deletion.
+    let all = || history.samples.iter().flat_map(|sample| &sample.api.pods);
+    let was_deleted = |uid| all().any(|earlier| earlier.uid == uid && earlier.is_deleted);
+    pods.retain(|pod| pod.is_deleted || pod.end_reason.is_none() || !was_deleted(pod.uid.as_str()));
 
     let rollout = Event::Rollout(name.clone());
     let is_rolled_out = history.spans.iter().any(|span| span.event == rollout);
