@@ -1,6 +1,7 @@
 //! Serves `hactl cluster give-up`: gathers what the masters know of each machine, and carries out the decision of
 //! [`control::recovery::give_up`]. Every step can be repeated.
 
+use control::object::header::NodeHeader;
 use control::recovery::give_up::{self, Plan, Presence, Refusal};
 use jiff::Timestamp;
 use rpc::pb;
@@ -28,9 +29,12 @@ pub async fn run(service: &ClusterService, request: &pb::GiveUpRequest) -> Resul
             Vec::from_iter(status.members.iter().filter(|one| one.member.iter().any(|info| info.name == *name)));
         let former_id = awaited.iter().find(|(_, record)| record.name == *name).map(|(id, _)| *id);
         let mut sessions = status.members.iter().filter_map(|member| member.status.as_ref()).flat_map(|own| &own.nodes);
+        // The session of a machine that has just failed lasts longer than its Node is Ready.
+        let is_silent = state.get(&Key::node(name)).is_some_and(|node| NodeHeader::new(node).is_unknown());
+        let has_session = !is_silent && sessions.any(|node| node == name);
         let presence = Presence {
             is_master: !members.is_empty() || former_id.is_some(),
-            responds: members.iter().any(|member| member.reachable) || sessions.any(|node| node == name),
+            responds: members.iter().any(|member| member.reachable) || has_session,
         };
 
         let plan = give_up::decide(&state, name, presence, &mut service.reporter.sessions.context());
