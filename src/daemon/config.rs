@@ -153,6 +153,7 @@ fn login_sources(data_dir: &Path, settings: &Settings) -> kubelet::LoginSources 
 pub(crate) fn node_policy(settings: &Settings) -> kubelet::NodePolicy {
     kubelet::NodePolicy {
         max_pods: settings.max_pods,
+        deleted_volume_retention: settings.deleted_volume_retention,
         images: kubelet::ImageGcPolicy {
             high_threshold_percent: settings.image_gc_high_threshold,
             low_threshold_percent: settings.image_gc_low_threshold,

@@ -113,6 +113,8 @@ pub struct NodePolicy {
     pub pressure: EvictionThresholds,
     /// Total time that pods get to terminate when the machine shuts down.
     pub shutdown_grace: Duration,
+    /// Time for which the folder of a deleted local volume is kept.
+    pub deleted_volume_retention: Duration,
 }
 
 impl Default for NodePolicy {
@@ -123,6 +125,7 @@ impl Default for NodePolicy {
             images: ImageGcPolicy::default(),
             pressure: EvictionThresholds::default(),
             shutdown_grace: Duration::from_secs(30),
+            deleted_volume_retention: Duration::from_hours(24),
         }
     }
 }

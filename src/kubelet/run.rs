@@ -513,6 +513,14 @@ impl Kubelet {
         let policy = self.config.policy.subscribe();
         tasks.restarting("eviction", move || eviction.clone().run(policy.clone()));
 
+        let deleted = crate::volumes::deleted::Keeper {
+            root: crate::volumes::plugins::local::provisioned(&self.config.data_dir),
+            store: self.components.workers.store.clone(),
+            host: self.components.workers.host.clone(),
+            policy: self.config.policy.subscribe(),
+        };
+        tasks.restarting("deleted-volumes", move || deleted.clone().run());
+
         let storage = self.components.storage.clone();
         tasks.restarting("storage-limits", move || storage.clone().run());
     }

@@ -59,7 +59,7 @@ pub use membership::bootstrap::{
 };
 pub use membership::fence::{known_epoch, successor};
 pub use membership::tunnel_probe::TUNNEL_PROBE;
-pub use operations::backup::auto::check_name as check_snapshot_name;
+pub use operations::backup::retention::check_name as check_snapshot_name;
 pub use operations::rolling::versions::StateVersionUpgrader;
 pub use operations::rolling::{ClusterView, MachineView, RollingDriver, RollingOperations, RollingTarget};
 pub use peers::port_probe::connect as probe_tcp;

@@ -561,7 +561,7 @@ codes! {
         MasterQuarantined: Degraded,
         /// The masters hold different data, and no majority decides which is right.
         ///
-        /// This is a bug: **keep all data dirs**, and report it. [Restoring a snapshot](../runbooks/undo-change.md)
+        /// This is a bug: **keep all data dirs**, and report it. [Restoring a snapshot](../runbooks/restore-snapshot.md)
         /// returns to one state.
         StateMismatch: Degraded,
         /// A master has found a damaged file on its own disk.

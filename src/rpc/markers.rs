@@ -8,3 +8,6 @@ pub const OVERLAP: &str = "overlappingpods";
 /// Has the name of a namespace whose writers on shared storage must not start, because another node may still run
 /// them. Its JSON is the reason, as a string.
 pub const WRITER_HOLD: &str = "writerholds";
+/// Has the name of a deleted volume's folder that must be erased now. Its UID is the folder's `deleted_at`, so that it
+/// does not apply to a later deletion.
+pub const ERASED_VOLUME: &str = "erasedvolumes";

@@ -125,6 +125,10 @@ pub struct Settings {
     /// Existing volumes keep working.
     #[arg(long, default_value = "on", value_parser = units::on_or_off, group = CLUSTER)]
     pub builtin_storage_class: String,
+    /// How long a node keeps the folder of a deleted local volume, so that `hactl cluster undo` can bring it back. It
+    /// goes earlier if the disk fills. `0` erases it at once.
+    #[arg(long, default_value = "24h", value_parser = units::duration_or_zero, value_name = "DURATION", group = CLUSTER)]
+    pub deleted_volume_retention: Duration,
     /// `on` spreads the replicas of workloads without `hactl cluster rebalance`, as after a machine has returned.
     #[arg(long, default_value = "off", value_parser = units::on_or_off, group = CLUSTER)]
     pub auto_rebalance: String,
@@ -183,8 +187,8 @@ pub struct Settings {
     /// from the smallest master's memory: 256MiB for 1 GiB, and at most 2GiB.
     #[arg(long, value_parser = units::size, group = CLUSTER)]
     pub store_quota: Option<u64>,
-    /// How often the leader saves a snapshot of the whole cluster, encrypted to the recovery key; `off` turns automatic
-    /// snapshots off.
+    /// How often the leader saves a snapshot of the whole cluster, encrypted to the recovery key. After a change of the
+    /// configuration, it saves one within an hour. `off` turns automatic snapshots off.
     #[arg(long, default_value = "12h", value_parser = units::duration_or_off)]
     #[arg(value_name = "DURATION", groups = [COMMON, CLUSTER])]
     pub snapshot_interval: Duration,
@@ -192,8 +196,8 @@ pub struct Settings {
     /// variables or the machine's role. Defaults to `auto-snapshots` in the data dir of every master.
     #[arg(long, value_parser = units::snapshot_destination, value_name = "DIR", groups = [COMMON, CLUSTER])]
     pub snapshot_dir: Option<String>,
-    /// Number of automatic snapshots to keep; the oldest are deleted first. Other files are not touched. Defaults to 5,
-    /// or to 24 if `snapshot-dir` is set.
+    /// Number of automatic snapshots to keep; they are thinned out with age. Other files are not touched. Defaults to
+    /// 5, or to 24 if `snapshot-dir` is set.
     #[arg(long, value_parser = units::count::<usize>, value_name = "COUNT", groups = [COMMON, CLUSTER])]
     pub snapshot_retention: Option<usize>,
     /// Folder of manifests that this master applies and keeps in sync. Defaults to `/etc/hactl/manifests` on an

@@ -251,6 +251,11 @@ pub(super) fn duration_or_off(text: &str) -> Result<Duration, InvalidSettingValu
     duration(text).map_err(|error| invalid(error.reason, "12h or off"))
 }
 
+/// Like [`duration_or_off`], and also accepts `0` with or without a unit.
+pub(super) fn duration_or_zero(text: &str) -> Result<Duration, InvalidSettingValue> {
+    if text.trim_end_matches(['s', 'm', 'h', 'd']) == "0" { Ok(Duration::ZERO) } else { duration_or_off(text) }
+}
+
 /// Parses a size with a decimal or binary unit, such as `10MB` or `1.5GiB`, into bytes.
 pub(super) fn size(text: &str) -> Result<u64, InvalidSettingValue> {
     const EXAMPLE: &str = "64MiB";

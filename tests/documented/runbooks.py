@@ -375,18 +375,24 @@ class StolenDiskLab(RunbookLab):
 
 
 class UndoChangeLab(RunbookLab):
-    """Somebody has deleted the namespace `shop` after the last automatic snapshot."""
+    """Somebody has deleted namespaces after the snapshot that their creation has caused."""
+
+    NAMESPACES = ("shop", "orders")
 
     def inject(self):
-        snapshots = "hactl cluster snapshot list -o json 2>/dev/null | grep -c '\"file\"'"
-        count = int(self.shell("m1", snapshots, until="^[1-4]$"))
-        self.shell("m1", "hactl settings set snapshot-interval=10s")
-        self.shell("m1", snapshots, until=f"^[{count + 1}-5]$")
-        self.shell("m1", "hactl settings unset snapshot-interval")
+        for namespace in self.NAMESPACES:
+            saved = f"hactl cluster undo -n {namespace} --to 1s --dry-run"
+            self.shell("m1", f"{saved} | grep -c '^Nothing differs'", until="^1$")
 
-        self.shell("m1", "hactl delete namespace shop")
+        self.shell("m1", f"hactl delete namespace {' '.join(self.NAMESPACES)}")
         self.shell("m1", f"! {CURL} http://{address('m1')}:{WEB_PORT}/", until="")
-        self.briefing.append("Somebody has just deleted the namespace `shop`, and nobody has its manifests.")
+        self.briefing.append(f"Somebody has just deleted these namespaces: {', '.join(self.NAMESPACES)}.")
+
+
+class RestoreSnapshotLab(UndoChangeLab):
+    """The same for the namespace `shop` alone, with a snapshot that is the newest until the operator lists them."""
+
+    NAMESPACES = ("shop",)
 
     def check_listed(self, _machine):
         self.placeholders["SNAPSHOT_FILE"] = re.search(r"\(newest\).* (\S+)$", self.transcript, re.MULTILINE)[1]

@@ -15,6 +15,7 @@ mod recovery;
 mod security;
 mod set_address;
 pub mod status;
+mod undo;
 pub mod upgrade;
 
 use anyhow::Result;
@@ -39,6 +40,8 @@ pub enum ClusterCommand {
     Token(security::token::JoinTokenCommand),
     /// Print the path of the kubeconfig that commands use, or write a new one for an administrator or a colleague
     Kubeconfig(security::kubeconfig::ClusterKubeconfigArgs),
+    Undo(undo::UndoArgs),
+    DeletedVolumes(undo::deleted_volumes::DeletedVolumesArgs),
     /// Save, verify and restore snapshots of the whole cluster
     #[command(subcommand)]
     Snapshot(recovery::snapshot::SnapshotCommand),
@@ -80,6 +83,8 @@ impl ClusterCommand {
             ClusterCommand::Enable(command) => Box::pin(command.run()).await,
             ClusterCommand::Token(command) => command.run().await,
             ClusterCommand::Kubeconfig(command) => Box::pin(command.run()).await,
+            ClusterCommand::Undo(command) => Box::pin(command.run()).await,
+            ClusterCommand::DeletedVolumes(command) => command.run().await,
             ClusterCommand::Snapshot(command) => command.run().await,
             ClusterCommand::RecoveryKey(command) => command.run().await,
             ClusterCommand::Recover(command) => command.run().await,

@@ -23,7 +23,7 @@ use crate::object::{json, query, record};
 use crate::storage;
 
 /// The starts of the annotations in which controllers record a claim's binding.
-const BINDING_ANNOTATIONS: [&str; 3] =
+pub(super) const BINDING_ANNOTATIONS: [&str; 3] =
     ["pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner"];
 
 /// What the masters know of a machine besides its Node.

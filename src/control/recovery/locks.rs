@@ -17,7 +17,7 @@ pub(super) fn possible_lock(_: &States<'_>, object: &Versions<'_>) -> Choice {
 }
 
 /// Returns whether an Endpoints object or a ConfigMap only holds the state of an election.
-fn is_lock(stored: &Record) -> bool {
+pub(super) fn is_lock(stored: &Record) -> bool {
     let Some(object) = record::parse_or_skip(stored) else { return false };
     let has_data = ["data", "binaryData"].iter().any(|field| !objects::meta::is_empty(&object[field]));
     !has_data && (json::entry(&object, "metadata.annotations", LEADER_RECORD).is_some() || vendors::is_lock(&object))

@@ -1,4 +1,5 @@
-//! What the cluster's objects become after a disaster: when a snapshot is restored, and when a machine is given up.
+//! What the cluster's objects become after a disaster: when a snapshot is restored, when a machine is given up,
+//! and when a mistake is [undone](undo).
 //!
 //! A restore takes back the configuration. It leaves facts as the cluster last knew them, because the world has not
 //! gone back with it: a lock has another holder, a volume has newer data, a revoked credential is still in circulation.
@@ -24,6 +25,7 @@ mod merge;
 mod nodes;
 #[cfg(test)]
 mod tests;
+pub mod undo;
 mod volumes;
 mod workloads;
 

@@ -18,13 +18,13 @@ use crate::storage;
 
 type World = ControllerTestHarness;
 
-fn create(world: &mut World, resource: Resource<'_>, name: &str, rest: Value) -> Key {
+pub(super) fn create(world: &mut World, resource: Resource<'_>, name: &str, rest: Value) -> Key {
     let key = world.create(resource, with(rest, "metadata.name", name.into()));
     world.settle();
     key
 }
 
-fn in_default(rest: Value) -> Value {
+pub(super) fn in_default(rest: Value) -> Value {
     with(rest, "metadata.namespace", "default".into())
 }
 
@@ -48,7 +48,7 @@ fn uid(world: &World, key: &Key) -> String {
 }
 
 /// Creates a StatefulSet of one pod with a local volume, and returns the key of its claim.
-fn database(world: &mut World, namespace: &str, name: &str) -> Key {
+pub(super) fn database(world: &mut World, namespace: &str, name: &str) -> Key {
     let mut set = with(deployment(name, 1), "metadata.namespace", namespace.into());
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": spec}]);

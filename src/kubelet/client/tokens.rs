@@ -90,6 +90,12 @@ impl MasterClock {
         self.0.borrow().as_ref().map(|reading| reading.now_ms() / 1000)
     }
 
+    /// Returns whether a master has responded within the longest interval between two heartbeats, and a bit more.
+    pub fn is_recent(&self) -> bool {
+        let limit = u64::from(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS) + 5;
+        self.0.borrow().is_some_and(|reading| reading.age().as_secs() < limit)
+    }
+
     /// Returns a receiver that is notified when the time becomes known, and when it jumps.
     pub fn jumps(&self) -> watch::Receiver<Option<Reading>> {
         self.0.subscribe()

@@ -2,7 +2,8 @@
 //! condition, rejects new pods, and evicts pods before the OOM killer or a full disk harms them.
 //!
 //! ```text
-//! below a threshold ─► set the condition ─► (disk: remove unused images) ─► measure twice ─► evict if it helps
+//! below a threshold ─► (disk: erase deleted volumes)
+//!                   ─► set the condition ─► (disk: remove unused images) ─► measure twice ─► evict if it helps
 //! ```
 //! `relief` selects the pods whose stop helps. Among them, stand-ins come first, and then the order is that of
 //! Kubernetes: pods that exceed their requests, then those of lower priority, then those that exceed their requests
@@ -15,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
@@ -45,6 +47,8 @@ use crate::stats::disk_usage::{
 use crate::stats::volumes::ClaimUsageMeter;
 use crate::store::Store;
 use crate::util::blocking;
+use crate::volumes::deleted;
+use crate::volumes::plugins::local;
 
 /// Interval between pressure checks. It is short because a check is cheap and memory can run out quickly.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
@@ -286,7 +290,14 @@ impl EvictionManager {
         let of_machine = first.into_iter().chain(others).flat_map(|stats| shortages(stats, thresholds));
         let allocatable_bytes = self.store.allocatable().memory_bytes.unsigned_abs();
         let of_pods = self.cgroups.memory().and_then(|memory| allocatable_shortage(memory, allocatable_bytes));
-        of_machine.chain(of_pods.map(|shortage| (NodePressure::Memory, shortage))).collect()
+        let all = of_machine.chain(of_pods.map(|shortage| (NodePressure::Memory, shortage)));
+        all.filter(|(pressure, _)| *pressure != NodePressure::Disk || !self.is_making_room(thresholds)).collect()
+    }
+
+    /// Returns whether the folders of deleted volumes are being erased, so that a full disk may need no pod to stop.
+    fn is_making_room(&self, thresholds: EvictionThresholds) -> bool {
+        let disk = || self.host.disk_stats(&local::provisioned(&self.storage.volumes.data_dir));
+        self.store.has_kept_volumes.load(Ordering::Relaxed) && deleted::needs_room(disk(), thresholds)
     }
 
     /// Returns the worst shortage of a resource on any of the disks.

@@ -13,7 +13,7 @@ pub(crate) mod withheld;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -60,6 +60,8 @@ pub struct Store {
     /// The pods that a node shutdown keeps stopped, by UID, each with the start and seconds of its grace period. It is
     /// not checkpointed, so they run again after the boot.
     pub suspended: watch::Sender<BTreeMap<String, (jiff::Timestamp, i64)>>,
+    /// Whether there are folders of deleted volumes, which are erased when the disk fills.
+    pub has_kept_volumes: AtomicBool,
     /// The results of the pods' probes.
     pub probe_metrics: ProbeMetricsRegistry,
     state: Mutex<KubeletState>,
@@ -104,6 +106,7 @@ impl Store {
             master_clock: MasterClock::default(),
             token_key_id: watch::Sender::default(),
             suspended: watch::Sender::default(),
+            has_kept_volumes: AtomicBool::new(false),
             probe_metrics: ProbeMetricsRegistry::default(),
             state: Mutex::new(KubeletState { checkpoint, objects, addresses, pending_failures: BTreeMap::new() }),
         }

@@ -35,6 +35,7 @@ mod atomic_writer;
 pub(crate) mod block;
 mod budget;
 pub(crate) mod csi;
+pub(crate) mod deleted;
 mod error;
 mod etc_files;
 mod host_files;

@@ -15,7 +15,7 @@ use rpc::token::JoinToken;
 use state::{Command, CommandRejection, Key, Precondition, StoreTransactionOp};
 use tonic::{Request, Response, Status};
 
-use super::{give_up, image_import, linearizable_read, rebalance, settings_report, snapshots};
+use super::{give_up, image_import, linearizable_read, rebalance, settings_report, snapshots, undo};
 use crate::config::Config;
 use crate::grpc::join::Registrar;
 use crate::machines::Machines;
@@ -27,6 +27,7 @@ use crate::peers::members::{Members, consensus_status};
 use crate::pki::trust::CertificateManager;
 use crate::server::audit_layer::{add_audit_details, add_issued_certificate};
 use crate::server::request::{caller, invalid_argument, require_admin};
+use crate::sessions::volume_folders;
 use crate::status::Reporter;
 use crate::storage::records;
 
@@ -135,6 +136,33 @@ impl Cluster for ClusterService {
         let pb::GiveUpRequest { names, dry_run, .. } = request.get_ref();
         add_audit_details(&request, format!("dry run {dry_run}, machines {names:?}"));
         Ok(Response::new(give_up::run(self, request.get_ref()).await?))
+    }
+
+    type PlanUndoStream = undo::PartStream;
+
+    async fn plan_undo(
+        &self,
+        request: Request<tonic::Streaming<pb::UndoRequest>>,
+    ) -> Result<Response<Self::PlanUndoStream>, Status> {
+        require_admin(&request)?;
+        Ok(Response::new(undo::plan(&self.capturer, request).await?))
+    }
+
+    async fn deleted_volumes(
+        &self,
+        request: Request<pb::DeletedVolumesRequest>,
+    ) -> Result<Response<pb::DeletedVolumesResponse>, Status> {
+        require_admin(&request)?;
+        let state = linearizable_read(&self.replica).await?;
+        let name = &request.get_ref().erase;
+        if !name.is_empty() {
+            add_audit_details(&request, format!("erase {name:?}"));
+            let command = volume_folders::erase(&state, name, Timestamp::now());
+            let command = command.ok_or_else(|| Status::not_found(format!("no node keeps a deleted volume {name}")))?;
+            records::check_applied(records::propose(&self.replica, command).await?)?;
+        }
+        let retention = self.config.cluster_settings.current().deleted_volume_retention;
+        Ok(Response::new(pb::DeletedVolumesResponse { volumes: volume_folders::deleted(&state, retention) }))
     }
 
     async fn status(

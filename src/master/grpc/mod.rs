@@ -12,6 +12,7 @@ pub mod peer;
 mod rebalance;
 mod settings_report;
 pub mod snapshots;
+mod undo;
 pub(crate) mod usage;
 
 use std::sync::Arc;

@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use super::budget::{self, ReferenceCache, SelectedObjects};
 use super::holds::WriterHolds;
 use super::overlap::OverlapCache;
+use super::volume_folders::KeptFolders;
 use super::{images, node_fit, volumes};
 
 /// Rate limit for the assignment updates of one namespace to one node.
@@ -46,6 +47,7 @@ pub struct AssignmentTracker {
     rate: KeyedRateLimiter<String>,
     deferred_until: Option<Instant>,
     volumes: volumes::CsiVolumeCache,
+    kept_folders: KeptFolders,
     pod_count: usize,
     pod_cidrs: [String; 2],
     encryptor: Option<Arc<dyn SecretEncryptor>>,
@@ -165,6 +167,7 @@ impl AssignmentTracker {
             rate: KeyedRateLimiter::new(NAMESPACE_RATE),
             deferred_until: None,
             volumes: volumes::CsiVolumeCache::default(),
+            kept_folders: KeptFolders::default(),
             pod_count: 0,
             pod_cidrs: Default::default(),
             encryptor,
@@ -298,6 +301,12 @@ impl AssignmentTracker {
         }
         self.volumes.select(state, node, &claims, &mut selection);
         selection.objects.extend(storage::to_reclaim(state, node).into_iter().map(|(key, _)| key.clone()));
+        self.kept_folders.select(state, node, &mut selection);
+        let erased = self.kept_folders.erased().map(|(name, deleted_at)| {
+            let marker = Marker { uid: deleted_at.to_string(), revision: 1, reason: String::new() };
+            (Key::new("", markers::ERASED_VOLUME, "", name), marker)
+        });
+        cluster.markers = erased.collect();
         // Pods of every namespace get environment variables for the `kubernetes` Service.
         selection.objects.extend((!self.namespaces.is_empty()).then(api_service));
         cluster.selection = selection;

@@ -207,6 +207,14 @@ pub struct DecryptedSnapshot {
 /// Fails if the file is encrypted to another key, is corrupt or is not authentic.
 pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot, Error> {
     let reader = SnapshotFileReader::begin(input).map_err(|error| Error::Invalid(error.to_string()))?;
+    decrypt_with_recovery_key(reader, key, StateLoader::new())
+}
+
+fn decrypt_with_recovery_key(
+    reader: SnapshotFileReader<&mut dyn Read>,
+    key: &SnapshotRecoveryKey,
+    loader: StateLoader,
+) -> Result<DecryptedSnapshot, Error> {
     if reader.header().recipient != key.recipient() {
         return Err(Error::Invalid(format!(
             "the snapshot is encrypted to {}, this recovery key is that of {}: give the key that was current when it was saved",
@@ -214,7 +222,7 @@ pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<Decrypted
             key.recipient()
         )));
     }
-    let opened = decrypt(reader, std::slice::from_ref(&key.0), Some(&key.authentication_key()))?;
+    let opened = decrypt(reader, std::slice::from_ref(&key.0), Some(&key.authentication_key()), loader)?;
     opened.ok_or_else(|| Error::Invalid("it cannot be decrypted with this recovery key".into()))
 }
 
@@ -224,7 +232,35 @@ pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<Decrypted
 /// Fails if the file is corrupt.
 pub fn open_on_master(input: &mut dyn Read, key: &MasterKey) -> Result<Option<DecryptedSnapshot>, Error> {
     let reader = SnapshotFileReader::begin(input).map_err(|error| Error::Invalid(error.to_string()))?;
-    decrypt(reader, &key.0, None)
+    decrypt(reader, &key.0, None, StateLoader::new())
+}
+
+/// Opens a snapshot of the running cluster `cluster_id`, with the recovery key if that is its own. It needs memory only
+/// for the objects that `current` lacks. Blocks.
+///
+/// # Errors
+/// Fails if the file is of another cluster, is corrupt, or is encrypted to neither key.
+pub(crate) fn open_beside(
+    input: &mut dyn Read,
+    (cluster_id, current): (&str, &State),
+    master_key: &MasterKey,
+    recovery_key: Option<&SnapshotRecoveryKey>,
+) -> Result<DecryptedSnapshot, Error> {
+    let reader = SnapshotFileReader::begin(input).map_err(|error| Error::Invalid(error.to_string()))?;
+    let SnapshotFileHeader { cluster_id: saved_id, recipient, .. } = reader.header().clone();
+    if saved_id != cluster_id {
+        return Err(Error::Invalid(format!("it is of the cluster {saved_id:?}, and this is {cluster_id}")));
+    }
+    let loader = StateLoader::beside(current);
+    if let Some(key) = recovery_key.filter(|key| key.recipient() == recipient) {
+        return decrypt_with_recovery_key(reader, key, loader);
+    }
+    decrypt(reader, &master_key.0, None, loader)?.ok_or_else(|| {
+        Error::Invalid(format!(
+            "it is from before a rotation of the issuers, or from an earlier release; give the recovery key of \
+             {recipient:?} with --recovery-key-file"
+        ))
+    })
 }
 
 /// Returns `None` if none of the `identities` fits. One whose public key is known needs an `authentication` key.
@@ -232,6 +268,7 @@ fn decrypt(
     mut reader: SnapshotFileReader<&mut dyn Read>,
     identities: &[impl age::Identity],
     authentication: Option<&key::AuthenticationKey>,
+    mut restore: StateLoader,
 ) -> Result<Option<DecryptedSnapshot>, Error> {
     let invalid = |what: String| Error::Invalid(what);
     let header = reader.header().clone();
@@ -256,7 +293,6 @@ fn decrypt(
         return Err(invalid("it is forged: the cluster of this recovery key did not save it".into()));
     }
 
-    let mut restore = StateLoader::new();
     let mut count = 0;
     loop {
         match read_item(&mut plain).map_err(damaged)? {

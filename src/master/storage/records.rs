@@ -124,6 +124,12 @@ pub struct AutomaticSnapshotRecord {
     /// A fingerprint of the cluster's keys when that file was saved. A change of keys makes the next one due.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub keys: String,
+    /// A fingerprint of what users had configured then.
+    #[serde(default)]
+    pub configuration: u64,
+    /// The times of the last automatic snapshots, in Unix seconds and ascending.
+    #[serde(default)]
+    pub recent: Vec<i64>,
 }
 
 /// The gRPC error returned when an internal record cannot be read or written.

@@ -12,3 +12,4 @@ pub(crate) mod settings;
 mod shedding;
 pub(crate) mod start;
 pub(crate) mod task_failures;
+mod undo;

@@ -73,30 +73,7 @@ pub struct SnapshotSaveArgs {
 
 impl SnapshotSaveArgs {
     async fn run(self) -> Result<()> {
-        if let Some(file) = self.file.as_ref().filter(|file| file.exists()) {
-            bail!("{} exists; a snapshot is not overwritten, give another name", file.display());
-        }
-        let dir = match self.file.as_ref().and_then(|file| file.parent()) {
-            Some(dir) if dir != Path::new("") => dir.to_owned(),
-            _ => PathBuf::from("."),
-        };
-        cleanup::reject_owned_path(self.file.as_deref().unwrap_or(&dir), None)?;
-        // Write next to the destination, so that the rename stays on one file system. Open the file before contacting
-        // the masters.
-        let pending = PartialSnapshotFile(dir.join(format!(".hactl-{}.partial", std::process::id())));
-        if !dir.exists() {
-            bail!("there is no directory {}; create it first (`mkdir -p`)", dir.display());
-        }
-        let file = File::options().create_new(true).write(true).mode(0o600).open(&pending.0);
-        let file = file.with_context(|| format!("cannot write in {}", dir.display()))?;
-        self.receive(file, &pending.0).await?;
-        let received = SnapshotLocation::File(pending.0.clone());
-        let (header, sums) = check(&received).await.context("the received snapshot was not saved")?;
-        let file = self.file.clone().unwrap_or_else(|| dir.join(default_file_name(&header)));
-        if file.exists() {
-            bail!("{} exists; a snapshot is not overwritten, give another name", file.display());
-        }
-        base::fs::rename(&pending.0, &file).with_context(|| format!("cannot write {}", file.display()))?;
+        let (file, header, sums) = save(&self.access, self.file).await?;
         if self.output.is_some() {
             println!("{}", serde_json::to_string_pretty(&to_json(file.display(), &header, sums))?);
         } else {
@@ -110,25 +87,57 @@ impl SnapshotSaveArgs {
         }
         Ok(())
     }
+}
 
-    async fn receive(&self, mut file: File, pending: &Path) -> Result<()> {
-        let mut client = admin::connect(&self.access).await?;
-        let mut progress = ProgressLine::start("saving a snapshot");
-        let mut parts = client.save_snapshot(pb::SaveSnapshotRequest {}).await.map_err(admin::rpc_error)?.into_inner();
-        let write_failed = || format!("cannot write {}", pending.display());
-        let mut bytes = 0;
-        loop {
-            let part = tokio::time::timeout(RECEIVE_TIMEOUT, parts.message()).await;
-            let part = part.context("timed out waiting for the master; try again")?;
-            let Some(part) = part.map_err(admin::rpc_error)? else { break };
-            file.write_all(&part.data).with_context(write_failed)?;
-            bytes += part.data.len() as u64;
-            progress.update_on_terminal(&format!("{} KiB", bytes >> 10));
-        }
-        file.sync_all().with_context(write_failed)?;
-        progress.done("received");
-        Ok(())
+/// Saves a snapshot to a new file, which by default is in the current directory. Returns its path and what it holds.
+pub(crate) async fn save(
+    access: &KubeconfigFlags,
+    file: Option<PathBuf>,
+) -> Result<(PathBuf, SnapshotFileHeader, SnapshotChunkTotals)> {
+    if let Some(file) = file.as_ref().filter(|file| file.exists()) {
+        bail!("{} exists; a snapshot is not overwritten, give another name", file.display());
     }
+    let dir = match file.as_ref().and_then(|file| file.parent()) {
+        Some(dir) if dir != Path::new("") => dir.to_owned(),
+        _ => PathBuf::from("."),
+    };
+    cleanup::reject_owned_path(file.as_deref().unwrap_or(&dir), None)?;
+    // Write next to the destination, so that the rename stays on one file system. Open the file before contacting
+    // the masters.
+    let pending = PartialSnapshotFile(dir.join(format!(".hactl-{}.partial", std::process::id())));
+    if !dir.exists() {
+        bail!("there is no directory {}; create it first (`mkdir -p`)", dir.display());
+    }
+    let output = File::options().create_new(true).write(true).mode(0o600).open(&pending.0);
+    let output = output.with_context(|| format!("cannot write in {}", dir.display()))?;
+    receive(access, output, &pending.0).await?;
+    let received = SnapshotLocation::File(pending.0.clone());
+    let (header, sums) = check(&received).await.context("the received snapshot was not saved")?;
+    let file = file.unwrap_or_else(|| dir.join(default_file_name(&header)));
+    if file.exists() {
+        bail!("{} exists; a snapshot is not overwritten, give another name", file.display());
+    }
+    base::fs::rename(&pending.0, &file).with_context(|| format!("cannot write {}", file.display()))?;
+    Ok((file, header, sums))
+}
+
+async fn receive(access: &KubeconfigFlags, mut file: File, pending: &Path) -> Result<()> {
+    let mut client = admin::connect(access).await?;
+    let mut progress = ProgressLine::start("saving a snapshot");
+    let mut parts = client.save_snapshot(pb::SaveSnapshotRequest {}).await.map_err(admin::rpc_error)?.into_inner();
+    let write_failed = || format!("cannot write {}", pending.display());
+    let mut bytes = 0;
+    loop {
+        let part = tokio::time::timeout(RECEIVE_TIMEOUT, parts.message()).await;
+        let part = part.context("timed out waiting for the master; try again")?;
+        let Some(part) = part.map_err(admin::rpc_error)? else { break };
+        file.write_all(&part.data).with_context(write_failed)?;
+        bytes += part.data.len() as u64;
+        progress.update_on_terminal(&format!("{} KiB", bytes >> 10));
+    }
+    file.sync_all().with_context(write_failed)?;
+    progress.done("received");
+    Ok(())
 }
 
 /// A partially written snapshot file that is deleted on drop unless it was renamed.

@@ -14,7 +14,8 @@ use objects::typed::text;
 use rpc::pb;
 
 use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver, volume_handle};
-use crate::util::{blocking, tree};
+use crate::util::blocking;
+use crate::volumes::deleted::{self, Folder};
 use crate::volumes::error::VolumeError;
 
 /// Returns the directory that holds the dynamically provisioned local volumes.
@@ -22,15 +23,10 @@ pub fn provisioned(data_dir: &Path) -> PathBuf {
     data_dir.join("volumes")
 }
 
-/// Creates the directory of a local volume at its first use, and deletes it with the volume.
+/// Creates the directory of a local volume at its first use, and sets it aside when the volume is deleted.
 pub struct LocalProvisionerPlugin {
     /// The directory that holds one directory for each volume.
     pub root: PathBuf,
-}
-
-/// Returns the file that names the claim of a volume. No volume can have its name.
-fn owner_file(root: &Path, volume: &str) -> PathBuf {
-    root.join(format!("{volume}_claim.txt"))
 }
 
 fn list_folders(root: &Path) -> io::Result<Option<Vec<pb::VolumeFolder>>> {
@@ -42,10 +38,14 @@ fn list_folders(root: &Path) -> io::Result<Option<Vec<pb::VolumeFolder>>> {
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if objects::names::subdomain(&name).is_empty() && !entry.file_type()?.is_file() {
+        let kept = name.strip_suffix(deleted::SUFFIX);
+        let name = kept.unwrap_or(&name);
+        if objects::names::subdomain(name).is_empty() && !entry.file_type()?.is_file() {
+            let folder = Folder::new(root, name);
             // A folder whose pod has not run under this release has no such file.
-            let claim = fs::read_to_string(owner_file(root, &name)).unwrap_or_default().trim().to_owned();
-            folders.push(pb::VolumeFolder { name, claim });
+            let claim = fs::read_to_string(folder.owner_file()).unwrap_or_default().trim().to_owned();
+            let deleted_at = kept.map(|_| folder.deleted_at().unwrap_or_else(rpc::pki::unix_now));
+            folders.push(pb::VolumeFolder { name: name.to_owned(), claim, deleted_at });
         }
     }
     folders.sort_by(|one, other| one.name.cmp(&other.name));
@@ -71,7 +71,9 @@ impl VolumePlugin for LocalProvisionerPlugin {
     }
 
     async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
-        let directory = self.root.join(volume_handle(&volume.spec));
+        let folder = Folder::new(&self.root, volume_handle(&volume.spec));
+        let directory = folder.path();
+        blocking::call(move || folder.take_back()).await??;
         // A link that has outlived the directory would prevent its creation, after the user has accepted the loss.
         let link = target.path.clone();
         blocking::call(move || if link.is_symlink() && !fs::exists(&link)? { fs::remove_file(link) } else { Ok(()) })
@@ -80,14 +82,14 @@ impl VolumePlugin for LocalProvisionerPlugin {
     }
 
     async fn exists(&self, spec: &core::PersistentVolumeSpec) -> Result<Option<bool>, VolumeError> {
-        let directory = self.root.join(volume_handle(spec));
-        Ok(Some(blocking::call(move || fs::exists(directory)).await??))
+        let folder = Folder::new(&self.root, volume_handle(spec));
+        Ok(Some(blocking::call(move || folder.has_data()).await??))
     }
 
     async fn record_owner(&self, spec: &core::PersistentVolumeSpec) -> Result<(), VolumeError> {
         let Some(claim) = &spec.claim_ref else { return Ok(()) };
         let owner = format!("{}/{}\n", text(&claim.namespace), text(&claim.name));
-        let file = owner_file(&self.root, volume_handle(spec));
+        let file = Folder::new(&self.root, volume_handle(spec)).owner_file();
         let record = move || {
             if fs::read(&file).is_ok_and(|known| known == owner.as_bytes()) {
                 return Ok(());
@@ -103,9 +105,8 @@ impl VolumePlugin for LocalProvisionerPlugin {
     }
 
     async fn delete(&self, spec: &core::PersistentVolumeSpec) -> Result<(), VolumeError> {
-        let directory = self.root.join(volume_handle(spec));
-        let owner = owner_file(&self.root, volume_handle(spec));
-        Ok(blocking::call(move || tree::remove(&directory).and_then(|()| tree::remove(&owner))).await??)
+        let folder = Folder::new(&self.root, volume_handle(spec));
+        Ok(blocking::call(move || folder.set_aside()).await??)
     }
 }
 
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_folder_names_its_claim_until_it_is_deleted() {
+    async fn a_folder_names_its_claim_also_after_its_deletion() {
         let dir = tempfile::tempdir().expect("a directory");
         let plugin = LocalProvisionerPlugin { root: provisioned(dir.path()) };
         assert_eq!(plugin.folders().await.expect("listed"), None);
@@ -128,13 +129,15 @@ mod tests {
             "claimRef": {"namespace": "shop", "name": "data"}});
         let spec = serde_json::from_value(spec).expect("a spec");
         plugin.record_owner(&spec).await.expect("recorded");
-        let folder = |name: &str, claim: &str| pb::VolumeFolder { name: name.into(), claim: claim.into() };
+        let folder =
+            |name: &str, claim: &str| pb::VolumeFolder { name: name.into(), claim: claim.into(), deleted_at: None };
         assert_eq!(
             plugin.folders().await.expect("listed"),
             Some(vec![folder("pvc-1", "shop/data"), folder("pvc-2", "")])
         );
 
         plugin.delete(&spec).await.expect("deleted");
-        assert_eq!(fs::read_dir(&plugin.root).expect("listed").count(), 2);
+        let kept = plugin.folders().await.expect("listed").expect("folders").remove(0);
+        assert!(kept.deleted_at.is_some() && kept.claim == "shop/data" && !plugin.root.join("pvc-1").exists());
     }
 }

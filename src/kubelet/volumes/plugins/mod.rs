@@ -2,7 +2,7 @@
 
 pub(crate) mod cloud_disk;
 mod host_path;
-mod interface;
+pub(super) mod interface;
 pub(crate) mod local;
 pub(crate) mod nfs;
 mod runtime_volume;

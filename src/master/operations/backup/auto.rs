@@ -1,4 +1,4 @@
-//! Automatic snapshots: the leader saves one periodically and deletes the oldest ones.
+//! Automatic snapshots: the leader saves one periodically and after changes (`changes`), and deletes older ones.
 //!
 //! ```text
 //!   leading ─▶ due? ─▶ record the attempt (fenced by term) ─▶ save ─▶ record it ─▶ apply `snapshot-retention`
@@ -9,12 +9,9 @@
 //! With the default destination, each other master follows that record and saves a snapshot to its own disk.
 //! Every master probes any other destination, so that a fault is reported before that master leads.
 //!
-//! **Invariant:** only a leader that could record its attempt writes to a `snapshot-dir`, which may be shared. Only
-//! files with this cluster's automatic snapshot names are ever deleted, and a file that someone else adds never
-//! causes the deletion of one within the retention period.
+//! **Invariant:** only a leader that could record its attempt writes to a `snapshot-dir`, which may be shared.
 
 use std::mem::DropGuard;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +26,8 @@ use rpc::pki::unix_now;
 use state::State;
 use tokio::time::Instant;
 
+use super::changes::ChangeWatch;
+use super::retention::{name, names_to_prune, prefix, thin_out};
 use super::schedule::Inputs;
 use crate::Error;
 use crate::check::Check;
@@ -36,11 +35,8 @@ use crate::config::Config;
 use crate::operations::backup::capture::Capturer;
 use crate::snapshot::source::AUTOMATIC_SLOT;
 use crate::snapshot::target::{AutoSnapshotConfig, SnapshotDestination};
-use crate::snapshot::{EARLIER_EPOCH_RETENTION_DAYS, SnapshotFileHeader};
 use crate::storage::records::{self, AutomaticSnapshotRecord};
 
-/// The start of the file name of every automatic snapshot.
-const NAME_PREFIX: &str = "hactl-auto-";
 /// The subject under which a damaged file is raised in the health registry.
 const SCRUB_SUBJECT: &str = "snapshot-files";
 /// Delay before a failed or interrupted automatic snapshot is retried.
@@ -169,6 +165,7 @@ impl Saver {
         self.wait_for_recovery_key().await;
         let mut waiting_since = Instant::now();
         let mut tried_keys = None;
+        let mut changes = ChangeWatch::default();
         loop {
             let keys = self.capturer.key_fingerprint();
             let mut last = records::automatic_snapshot(&self.replica.local_state());
@@ -183,8 +180,13 @@ impl Saver {
             }
             // The monotonic clock limits the wait, in case the wall clock is set back meanwhile.
             let is_overdue = waiting_since.elapsed() >= schedule.interval;
-            if is_overdue || time_until_next(last, unix_now(), schedule.interval).is_zero() {
-                self.attempt(&schedule, term).await;
+            let state = self.replica.local_state();
+            let is_changed = changes.is_due(&state, last.as_ref(), unix_now()).await;
+            let interval = if is_changed { RETRY_DELAY.min(schedule.interval) } else { schedule.interval };
+            if is_overdue || time_until_next(last, unix_now(), interval).is_zero() {
+                // Before the capture, so that a change meanwhile leads to another snapshot.
+                let configuration = changes.before_save(state).await;
+                self.attempt(&schedule, term, configuration).await;
                 tried_keys = Some(keys);
                 waiting_since = Instant::now();
             }
@@ -233,7 +235,7 @@ impl Saver {
         let created = self.write(schedule).await?;
         report_success(schedule, &name(cluster_id, created));
         let _pending = self.begin(schedule);
-        self.prune(schedule, created).await
+        self.prune(schedule, &[], created).await
     }
 
     /// Waits until the cluster has a key to encrypt snapshots to, and reports its absence meanwhile.
@@ -252,12 +254,12 @@ impl Saver {
         }
     }
 
-    async fn attempt(&self, schedule: &AutoSnapshotConfig, term: Term) {
-        match self.save(schedule, term).await {
-            Ok(Some(AutomaticSnapshotRecord { name, saved, .. })) => {
+    async fn attempt(&self, schedule: &AutoSnapshotConfig, term: Term, configuration: u64) {
+        match self.save(schedule, term, configuration).await {
+            Ok(Some(AutomaticSnapshotRecord { name, saved, recent, .. })) => {
                 report_success(schedule, &name);
                 let _pending = self.begin(schedule);
-                match self.prune(schedule, saved).await {
+                match self.prune(schedule, &recent, saved).await {
                     Ok(()) => self.health.clear(Check::Snapshots),
                     Err(error) => {
                         let message = format!("cannot remove old snapshots from {}: {error}", schedule.target);
@@ -272,7 +274,12 @@ impl Saver {
     }
 
     /// Saves one automatic snapshot and returns its record, or `None` if this member no longer leads.
-    async fn save(&self, schedule: &AutoSnapshotConfig, term: Term) -> Result<Option<AutomaticSnapshotRecord>, Error> {
+    async fn save(
+        &self,
+        schedule: &AutoSnapshotConfig,
+        term: Term,
+        configuration: u64,
+    ) -> Result<Option<AutomaticSnapshotRecord>, Error> {
         let to_error = |status: tonic::Status| Error::Rejected(status.message().to_owned());
         let before = records::automatic_snapshot(&self.replica.local_state()).unwrap_or_default();
         let attempted = AutomaticSnapshotRecord { tried: unix_now(), ..before };
@@ -289,7 +296,19 @@ impl Saver {
         let destination = schedule.target.to_string();
         let endpoint = schedule.target.endpoint().to_owned();
         let master = self.config.name.clone();
-        let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, endpoint, keys, ..attempted };
+        let recent = [thin_out(attempted.recent, schedule, attempted.saved.min(created - 1)), vec![created]].concat();
+        let tried = attempted.tried;
+        let saved = AutomaticSnapshotRecord {
+            tried,
+            saved: created,
+            name,
+            destination,
+            master,
+            endpoint,
+            keys,
+            configuration,
+            recent,
+        };
         // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
         records::record_automatic_snapshot(&self.replica, term, &saved, Timestamp::now()).await.map_err(to_error)?;
         Ok(Some(saved))
@@ -312,7 +331,7 @@ impl Saver {
     }
 
     /// Applies the retention after the snapshot of the Unix time `saved`.
-    async fn prune(&self, schedule: &AutoSnapshotConfig, saved: i64) -> Result<(), Error> {
+    async fn prune(&self, schedule: &AutoSnapshotConfig, recorded: &[i64], saved: i64) -> Result<(), Error> {
         let names = Vec::from_iter(schedule.target.list().await?.files.into_keys());
         // The snapshot has brought the state up to date, but the schedule follows it with a delay.
         let is_outdated = crate::settings::read(&self.replica.local_state())
@@ -321,7 +340,7 @@ impl Saver {
             return Ok(());
         }
 
-        for name in names_to_prune(names, &self.config.cluster_id, self.config.epoch, schedule, saved) {
+        for name in names_to_prune(&names, (&self.config.cluster_id, self.config.epoch), schedule, recorded, saved) {
             schedule.target.remove(&name).await?;
             tracing::info!(name, "old automatic snapshot removed");
         }
@@ -433,105 +452,11 @@ fn time_left(start: i64, now: i64, period: Duration) -> Duration {
     age.map_or(Duration::ZERO, |age| period.saturating_sub(Duration::from_secs(age)))
 }
 
-fn prefix(cluster_id: &str) -> String {
-    format!("{NAME_PREFIX}{cluster_id}-")
-}
-
-fn name(cluster_id: &str, created: i64) -> String {
-    format!("{}{}.snapshot", prefix(cluster_id), crate::snapshot::compact_time(created))
-}
-
-/// Checks that a file with the name of an automatic snapshot has the cluster and the time that the name says.
-///
-/// # Errors
-/// Fails if it has not, as when an old snapshot was copied over the newest one.
-pub fn check_name(file: &Path, header: &SnapshotFileHeader) -> Result<(), Error> {
-    let actual = file.file_name().unwrap_or_default().to_string_lossy();
-    let expected = name(&header.cluster_id, header.created);
-    // A copy may have another ending.
-    if !actual.starts_with(NAME_PREFIX) || actual.starts_with(expected.trim_end_matches(".snapshot")) {
-        return Ok(());
-    }
-    Err(Error::Invalid(format!(
-        "it was saved at {}, and its name says otherwise: someone may have passed off an older snapshot as a newer \
-         one. To use it anyway, rename it to {expected}",
-        crate::snapshot::display_time(header.created)
-    )))
-}
-
-/// Returns the file names to delete after the snapshot of the Unix time `saved`: this cluster's automatic snapshots
-/// except the newest `keep`.
-///
-/// Others may be able to add files. So names from the future do not count, and those of the last `keep` intervals stay.
-/// Those from before a recent `epoch` stay too, because the wrong snapshot may have been restored.
-fn names_to_prune(
-    names: Vec<String>,
-    cluster_id: &str,
-    epoch: u64,
-    config: &AutoSnapshotConfig,
-    saved: i64,
-) -> Vec<String> {
-    let period_seconds = config.interval.as_secs().saturating_mul(config.keep as u64);
-    let newest_expired = name(cluster_id, saved.saturating_sub_unsigned(period_seconds).max(0));
-    let newest = name(cluster_id, saved);
-
-    let prefix = prefix(cluster_id);
-    let is_own = |name: &str| {
-        let time = name.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(".snapshot"));
-        time.is_some_and(|time| {
-            time.len() == 16 && time.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'T' | b'Z'))
-        })
-    };
-    let mut own = Vec::from_iter(names.into_iter().filter(|name| is_own(name)));
-    own.sort_unstable();
-    own.retain(|name| *name <= newest);
-    own.truncate(own.len().saturating_sub(config.keep));
-    own.retain(|name| *name <= newest_expired);
-
-    // Every epoch but the first is the Unix time at which it began.
-    if let Ok(began) = i64::try_from(epoch)
-        && saved.abs_diff(began) < EARLIER_EPOCH_RETENTION_DAYS * 24 * 3600
-    {
-        let last_earlier = name(cluster_id, began);
-        own.retain(|name| *name > last_earlier);
-    }
-    own
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const DAY: i64 = 24 * 3600;
-    /// 2026-01-03 00:00:00 UTC.
-    const NOW: i64 = 1_767_398_400;
-
-    /// Applies the retention of daily snapshots.
-    fn pruned(names: Vec<String>, keep: usize) -> Vec<String> {
-        pruned_in_epoch(names, keep, 1)
-    }
-
-    fn pruned_in_epoch(names: Vec<String>, keep: usize, epoch: i64) -> Vec<String> {
-        let target = SnapshotDestination::Directory("/".into());
-        let config =
-            AutoSnapshotConfig { interval: Duration::from_secs(DAY as u64), keep, target, on_every_master: false };
-        names_to_prune(names, "c-1", epoch as u64, &config, NOW)
-    }
-
-    #[test]
-    fn snapshots_from_before_a_restore_outlive_it_by_a_week() {
-        let times = [NOW - 40 * DAY, NOW - 30 * DAY, NOW - 2 * DAY, NOW];
-        let names = times.map(|time| name("c-1", time));
-        for (case, epoch, expected) in [
-            ("just restored", NOW, &names[..0]),
-            ("restored twice within a second", NOW + 1, &names[..0]),
-            ("the new epoch prunes its own", NOW - 6 * DAY, &names[2..3]),
-            ("a week later", NOW - 7 * DAY, &names[..3]),
-            ("the clock was ahead", NOW + 365 * DAY, &names[..3]),
-        ] {
-            assert_eq!(pruned_in_epoch(names.to_vec(), 1, epoch), expected, "{case}");
-        }
-    }
 
     #[tokio::test(start_paused = true)]
     async fn an_overdue_snapshot_is_reported_after_a_grace_period() {
@@ -573,52 +498,6 @@ mod tests {
             let target = SnapshotDestination::parse(destination, Some(&secret)).expect("valid");
             assert_eq!(is_saved_in(&last, &target), expected, "{url}");
         }
-    }
-
-    #[test]
-    fn added_files_do_not_displace_real_snapshots() {
-        for (real, added) in [([NOW - 9 * DAY, NOW], [NOW + 1, NOW + DAY]), ([NOW - DAY, NOW], [NOW - 2, NOW - 1])] {
-            let names = real.into_iter().chain(added).map(|time| name("c-1", time));
-            assert_eq!(pruned(names.collect(), 2), [""; 0]);
-        }
-    }
-
-    #[test]
-    fn the_snapshot_just_saved_outlives_those_of_a_wrong_clock() {
-        let names = [NOW - 30 * DAY, NOW, NOW + 30 * DAY, NOW + 31 * DAY].map(|time| name("c-1", time));
-        assert_eq!(pruned(names.to_vec(), 1), [name("c-1", NOW - 30 * DAY)]);
-    }
-
-    #[test]
-    fn a_snapshot_cannot_take_the_name_of_another() {
-        let header = SnapshotFileHeader { cluster_id: "c-1".into(), created: NOW, ..Default::default() };
-        for (name, is_accepted) in [
-            (name("c-1", NOW), true),
-            (name("c-1", NOW) + ".1", true),
-            ("all.snapshot".to_owned(), true),
-            (name("c-1", NOW + DAY), false),
-            (name("c-2", NOW), false),
-        ] {
-            assert_eq!(check_name(&Path::new("/backups").join(&name), &header).is_ok(), is_accepted, "{name}");
-        }
-    }
-
-    #[test]
-    fn only_old_automatic_snapshots_of_this_cluster_are_pruned() {
-        let own = |time: &str| format!("hactl-auto-c-1-{time}.snapshot");
-        let kept = ["20260102T000000Z", "20260103T000000Z"].map(own);
-        let old = own("20260101T000000Z");
-        let foreign = [
-            "hactl-auto-c-2-20250101T000000Z.snapshot",
-            "hactl-c-1-20250101T000000Z.snapshot",
-            "hactl-auto-c-1-20250101T000000Z.snapshot.mine",
-            "hactl-auto-c-1-holiday.snapshot",
-            "photos",
-        ];
-        let mut names: Vec<String> = foreign.iter().map(ToString::to_string).collect();
-        names.extend([kept[1].clone(), old.clone(), kept[0].clone()]);
-        assert_eq!(pruned(names.clone(), 2), [old]);
-        assert_eq!(pruned(names, 9), [""; 0]);
     }
 
     #[test]

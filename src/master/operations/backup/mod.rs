@@ -2,5 +2,7 @@
 
 pub(crate) mod auto;
 pub(crate) mod capture;
-mod schedule;
+mod changes;
+pub(crate) mod retention;
+pub(crate) mod schedule;
 mod scrub;

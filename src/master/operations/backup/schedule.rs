@@ -47,16 +47,19 @@ impl Inputs {
         if self.interval.is_zero() {
             return Ok(None);
         }
+        let (interval, keep, on_every_master) = (self.interval, self.keep, self.dir.is_none());
+        Ok(Some(AutoSnapshotConfig { interval, keep, target: self.destination(data_dir)?, on_every_master }))
+    }
+
+    /// Returns where automatic snapshots are, even if no further ones are saved. Blocks briefly.
+    ///
+    /// # Errors
+    /// Fails if the destination or its credentials are invalid.
+    pub fn destination(self, data_dir: &Path) -> Result<SnapshotDestination, Error> {
         let credentials = self.credentials.map_err(|error| Error::Invalid(error.to_string()))?;
-        let target = match &self.dir {
-            Some(dir) => SnapshotDestination::parse(dir, credentials.as_ref())?,
-            None => SnapshotDestination::Directory(data_dir.join(DEFAULT_DIR)),
-        };
-        Ok(Some(AutoSnapshotConfig {
-            interval: self.interval,
-            keep: self.keep,
-            target,
-            on_every_master: self.dir.is_none(),
-        }))
+        match &self.dir {
+            Some(dir) => SnapshotDestination::parse(dir, credentials.as_ref()),
+            None => Ok(SnapshotDestination::Directory(data_dir.join(DEFAULT_DIR))),
+        }
     }
 }
