@@ -215,7 +215,7 @@ pub fn show(key: &SnapshotRecoveryKey) {
         "\nRecovery key, shown this once and stored nowhere. Whoever has it can read every snapshot of this cluster; \
          without"
     );
-    println!("it no snapshot can be restored. Keep it away from the masters:");
+    println!("it no snapshot can be restored once the masters are lost. Keep it away from the masters:");
     println!("  {}", key.secret());
 }
 

@@ -375,14 +375,18 @@ class StolenDiskLab(RunbookLab):
 
 
 class UndoChangeLab(RunbookLab):
-    """Somebody has deleted namespaces after the snapshot that their creation has caused."""
+    """Somebody has deleted namespaces after the last automatic snapshot."""
 
     NAMESPACES = ("shop", "orders")
 
     def inject(self):
+        self.shell("m1", "hactl settings set snapshot-interval=10s")
         for namespace in self.NAMESPACES:
             saved = f"hactl cluster undo -n {namespace} --to 1s --dry-run"
             self.shell("m1", f"{saved} | grep -c '^Nothing differs'", until="^1$")
+        self.shell("m1", "hactl settings unset snapshot-interval")
+        listed = self.shell("m1", "hactl cluster snapshot list")
+        self.placeholders["SNAPSHOT_FILE"] = re.search(r"\(newest\).* (\S+)$", listed, re.MULTILINE)[1]
 
         self.shell("m1", f"hactl delete namespace {' '.join(self.NAMESPACES)}")
         self.shell("m1", f"! {CURL} http://{address('m1')}:{WEB_PORT}/", until="")
@@ -390,12 +394,9 @@ class UndoChangeLab(RunbookLab):
 
 
 class RestoreSnapshotLab(UndoChangeLab):
-    """The same for the namespace `shop` alone, with a snapshot that is the newest until the operator lists them."""
+    """The same for the namespace `shop` alone."""
 
     NAMESPACES = ("shop",)
-
-    def check_listed(self, _machine):
-        self.placeholders["SNAPSHOT_FILE"] = re.search(r"\(newest\).* (\S+)$", self.transcript, re.MULTILINE)[1]
 
 
 class BucketLab(RunbookLab):

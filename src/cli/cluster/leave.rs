@@ -133,7 +133,8 @@ impl ClusterLeaveArgs {
         print!("{kept}");
         if let Some(node) = installation.node.filter(|_| !is_copy && kept.volumes.is_some()) {
             println!(
-                "Their claims find the data again if this machine joins as node {} with this data dir.",
+                "Their claims find the data again if this machine joins as node {} with this data dir, unless it \
+                 was given up.",
                 node.name
             );
         }

@@ -146,7 +146,10 @@ fn deletion_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<C
             key.name, pod.namespace, pod.name
         );
         let remedy = format!(
-            "To keep the data, set the reclaim policy of PersistentVolume {} to Retain first. Then run `hactl delete {}`",
+            "To keep the data, run `hactl cluster undo pvc {} -n {}`, or set the reclaim policy of PersistentVolume {} to \
+             Retain. Only then run `hactl delete {}`",
+            key.name,
+            key.namespace,
             ClaimHeader::new(stored).volume_name(),
             kinds::arguments(pod)
         );

@@ -62,6 +62,11 @@ pub fn explain(state: &State, key: &Key, current: &Record, now_ms: i64) -> Sched
     } else {
         let mut cluster = SchedulerCache::from_state(state);
         match PodBeingScheduled::from_record(state, &mut cluster, key, current) {
+            Err(UnschedulablePodError::Claim(error @ super::volumes::ClaimError::NotFound(_))) => {
+                format!(
+                    "No node can take it: {error}. If it was deleted, `hactl cluster undo` brings it back with its data."
+                )
+            }
             Err(UnschedulablePodError::Claim(error)) => {
                 format!("No node can take it: {error}; `kubectl describe pvc` tells more.")
             }

@@ -306,7 +306,11 @@ impl VolumeManager {
             // Each removal is reported when it ends, so a volume with many files does not hold up the others.
             let reclaim = |core::PersistentVolume { metadata, spec, .. }| async move {
                 match this.delete(&spec.unwrap_or_default()).await {
-                    Ok(()) => outbox.push_volume_removed(metadata.uid.unwrap_or_default()),
+                    Ok(()) => {
+                        // Or the masters would see a folder without a volume.
+                        monitor::report_folders(this, outbox).await;
+                        outbox.push_volume_removed(metadata.uid.unwrap_or_default());
+                    }
                     Err(error) => {
                         let message = format!("volume {}: {error}", metadata.name.unwrap_or_default());
                         recorder.record_node_event(node_uid, "Warning", "VolumeFailedDelete", &message);

@@ -53,15 +53,7 @@ pub async fn run(volumes: Arc<VolumeManager>, outbox: Arc<Outbox>, problems: Nod
             });
         }
 
-        for plugin in &volumes.plugins {
-            match plugin.folders().await {
-                Ok(Some(folders)) => outbox.push_volume_folders(folders),
-                Ok(None) => {}
-                // The node's health checks report a disk that fails.
-                Err(error) => tracing::debug!(%error, "failed to list the folders of volumes"),
-            }
-        }
-
+        report_folders(&volumes, &outbox).await;
         if let Some((first, others)) = missing.split_first() {
             problems.raise(NodeCheck::Volume, data_missing(&volumes.store.node_name, first, others));
         } else {
@@ -71,6 +63,18 @@ pub async fn run(volumes: Arc<VolumeManager>, outbox: Arc<Outbox>, problems: Nod
         sleep(MIN_CHECK_INTERVAL).await;
         // The start of a pod changes the assignment. The timeout is the regular check.
         let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
+    }
+}
+
+/// Queues the list of the node's folders, if it has changed.
+pub(super) async fn report_folders(volumes: &VolumeManager, outbox: &Outbox) {
+    for plugin in &volumes.plugins {
+        match plugin.folders().await {
+            Ok(Some(folders)) => outbox.push_volume_folders(folders),
+            Ok(None) => {}
+            // The node's health checks report a disk that fails.
+            Err(error) => tracing::debug!(%error, "failed to list the folders of volumes"),
+        }
     }
 }
 

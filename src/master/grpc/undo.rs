@@ -137,9 +137,17 @@ impl Comparison {
         for (_, location) in candidates.take(if until.is_some() { 1 } else { MAX_SEARCHED }) {
             let (this, name) = (self.clone(), location.path().to_owned());
             let found = location.read(move |file| this.compare(file, Some(&name))).await;
-            let found =
-                found.map_err(|error| Status::failed_precondition(format!("{location} cannot be used: {error}")))?;
-            if found.steps.iter().flatten().any(|step| step.action != Action::Leave) {
+            let found = match (found, &fallback) {
+                (Ok(found), _) => found,
+                (Err(_), Some(Found { steps: Ok(_), .. })) => break,
+                (Err(error), newer) => {
+                    let unknown = newer.iter().filter_map(|newer| newer.steps.as_ref().err());
+                    let context: String = unknown.map(|unknown| format!("{unknown}. The earlier ")).collect();
+                    return Err(Status::failed_precondition(format!("{context}{location} cannot be used: {error}")));
+                }
+            };
+            // A snapshot from after a deletion has only newer objects to delete.
+            if found.steps.iter().flatten().any(|step| !matches!(step.action, Action::Leave | Action::Delete)) {
                 return Ok(found);
             }
             fallback = fallback.filter(|newer| newer.steps.is_ok()).or(Some(found));

@@ -109,6 +109,7 @@ pub(super) fn claim_for_node(key: &Key, claim: &Record) -> Value {
     for map in ["capacity", "allocatedResources", "allocatedResourceStatuses"] {
         meta::copy(&mut reduced, &stored, &["status", map, "storage"]);
     }
+    meta::copy(&mut reduced, &stored, &["spec", "resources", "requests", "storage"]);
     let not_required = ["metadata", "annotations", NODE_EXPANSION_NOT_REQUIRED];
     if meta::at(&stored, &not_required).is_some() {
         meta::set(&mut reduced, &not_required, "true".into());

@@ -119,7 +119,10 @@ impl UndoArgs {
     }
 
     fn request(&self, client: &kube::Client) -> Result<pb::UndoRequest> {
-        let (kind, names) = kind_and_names(&self.objects)?;
+        let (kind, mut names) = kind_and_names(&self.objects)?;
+        if names.is_empty() && ["ns", "namespace", "namespaces"].contains(&kind.to_lowercase().as_str()) {
+            names.extend(self.config.namespace.clone());
+        }
         let namespace = match &self.config.namespace {
             // An unset shell variable must not select everything.
             Some(namespace) if namespace.is_empty() => bail!("--namespace is empty"),
@@ -146,6 +149,7 @@ impl UndoArgs {
             ("--to", Some(to.to_owned())),
             ("--recovery-key-file", path(&self.key.recovery_key_file)),
             ("--kubeconfig", path(&self.config.access.kubeconfig)),
+            ("--data-dir", path(&self.config.access.given_data_dir)),
             ("--context", self.config.access.context.clone()),
         ];
         let mut words = vec!["hactl cluster undo".to_owned()];
@@ -183,6 +187,9 @@ impl UndoArgs {
 
             let mut all = daemon::cleanup::children(&dir)?;
             all.retain(|file| file.extension().is_some_and(|extension| extension == "snapshot"));
+            // The command may be repeated.
+            let source = self.to.as_ref().and_then(|to| std::fs::canonicalize(to).ok());
+            all.retain(|file| std::fs::canonicalize(file).ok() != source);
             all.sort();
             anyhow::Ok(all.iter().rev().skip(KEPT_SNAPSHOTS).try_for_each(std::fs::remove_file)?)
         };

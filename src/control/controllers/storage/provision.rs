@@ -175,9 +175,9 @@ pub fn reclaim(
     if current.header.deletion_ms == 0 {
         builtin::PERSISTENT_VOLUME.mark_deleted(&mut volume, cx.now, None);
     }
-    // A node's session watches its Node, not all volumes.
+    // A node's session watches its Node, not all volumes. A name would not do, because an undo uses it again.
     let mut annotated = record::read::<Node>(node)?;
-    typed::set_annotation(&mut annotated.edit().metadata, RECLAIM, &key.name);
+    typed::set_annotation(&mut annotated.edit().metadata, RECLAIM, &current.header.uid);
     let notification = annotated.changed().and_then(|annotated| write::update(node_key, node, &annotated, cx));
     Ok(write::update_status(key, current, &volume, cx).map(|released| released.and(notification)))
 }

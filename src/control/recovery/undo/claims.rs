@@ -24,6 +24,8 @@ use crate::recovery::merge::live;
 use crate::storage;
 
 const POLICY: &str = "spec.persistentVolumeReclaimPolicy";
+/// The annotation of a volume that an undo retains until its claim has returned.
+const RETAINED: &str = "hactl.io/retained-for-undo";
 
 /// Where the data of a saved claim is.
 struct SavedVolume {
@@ -41,12 +43,22 @@ impl Planner<'_> {
             && self.saved_volume(key, saved).is_some()
     }
 
+    /// Returns the step that gives an existing claim the volume that it waits for, as after an interrupted undo.
+    pub(super) fn return_volume(&self, key: &Key, saved: &Record, current: &Record) -> Option<Step> {
+        let claim = ClaimHeader::new(current);
+        if claim.is_bound() || claim.volume_name() != ClaimHeader::new(saved).volume_name() {
+            return None;
+        }
+        let volume = self.saved_volume(key, saved)?;
+        let holder = volume.current.as_ref().map(|current| json::text(current, "spec.claimRef.uid"));
+        holder.is_none_or(|uid| !["", &current.header.uid].contains(&uid)).then(|| self.offer(volume, Vec::new()))
+    }
+
     /// Completes the step that creates a claim, and returns it with those for its volume.
     pub(super) fn return_claim(&self, key: &Key, saved: &Record, mut step: Step) -> Vec<Step> {
         let now = self.facts.now.state;
-        if let Some(annotations) = step.object["metadata"].get_mut("annotations").and_then(Value::as_object_mut) {
-            annotations.retain(|name, _| !BINDING_ANNOTATIONS.iter().any(|start| name.starts_with(start)));
-        }
+        let saved_object = step.object.clone();
+        copy_metadata(&mut step.object, &saved_object, &Value::Null);
         let volume = self.saved_volume(key, saved);
         let mut steps = Vec::from_iter(volume.as_ref().and_then(|volume| self.protect(key, volume)));
 
@@ -57,7 +69,7 @@ impl Planner<'_> {
         });
         let obstacle = match now.get(key) {
             Some(_) if is_newer && !self.request.deletes_newer => {
-                Some("a newer claim has its name; --delete-newer deletes that one, and brings the saved data back")
+                Some("a newer claim has its name; add --delete-newer to delete that one and get the saved data back")
             }
             Some(_) if is_held => Some("pods hold the claim of this name; scale their workload to 0, and undo again"),
             _ => None,
@@ -76,6 +88,9 @@ impl Planner<'_> {
                 steps.push(self.offer(volume, step.awaits.clone()));
             }
             None if ClaimHeader::new(saved).volume_name().is_empty() => {}
+            None if storage::volume_of(saved).is_some_and(|volume| self.facts.saved.state.get(&volume).is_none()) => {
+                step.details.push("without a volume, as it was then; an earlier snapshot may have that".to_owned());
+            }
             None => {
                 step.details.push("WITHOUT its data, which is gone: it starts empty".to_owned());
                 json::remove(&mut step.object, "spec.volumeName");
@@ -120,7 +135,7 @@ impl Planner<'_> {
         Some(Step {
             stage: Stage::Obstacles,
             details: vec![format!("is retained, so that the data of {} is not deleted", claim.name)],
-            object: json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}),
+            object: json!({"metadata": {"annotations": {RETAINED: "true"}}, "spec": {"persistentVolumeReclaimPolicy": "Retain"}}),
             ..self.step(Action::Patch, &volume.key, current)
         })
     }
@@ -129,7 +144,9 @@ impl Planner<'_> {
     fn offer(&self, volume: SavedVolume, mut awaits: Vec<Awaited>) -> Step {
         let SavedVolume { key, saved, current } = volume;
         let mut object = current.clone().unwrap_or_else(|| manifest(saved.clone()));
-        json::copy(&mut object, &saved, POLICY);
+        if meta::remove(&mut object, &["metadata", "annotations", RETAINED]).is_some() {
+            json::set(&mut object, POLICY, "Delete".into());
+        }
         json::copy(&mut object, &saved, "spec.claimRef");
         release(&mut object);
         json::remove_entry(&mut object, "metadata.labels", RECLAIM);
@@ -141,6 +158,15 @@ impl Planner<'_> {
         let details = vec![format!("for the claim {}", json::text(&saved, "spec.claimRef.name"))];
         Step { object, awaits, details, ..self.step(action, &key, &saved) }
     }
+}
+
+/// Gives a claim the labels and annotations of `saved`, except that those about its binding are the ones of `current`.
+pub(super) fn copy_metadata(claim: &mut Value, saved: &Value, current: &Value) {
+    let is_binding = |(name, _): &(String, String)| BINDING_ANNOTATIONS.iter().any(|start| name.starts_with(start));
+    let own = meta::annotations(saved).into_iter().filter(|annotation| !is_binding(annotation));
+    let all = own.chain(meta::annotations(current).into_iter().filter(is_binding));
+    json::set(claim, "metadata.annotations", all.collect());
+    json::copy(claim, saved, "metadata.labels");
 }
 
 /// Makes a volume's claim reference match any claim of its name.

@@ -17,7 +17,7 @@ use crate::object::{json, query, record, reserved};
 use crate::recovery::locks::is_lock;
 use crate::storage;
 
-const TOKEN_TYPE: &str = "kubernetes.io/service-account-token";
+pub(super) const TOKEN_TYPE: &str = "kubernetes.io/service-account-token";
 
 /// Returns whether a user has made an object. The claims and Secrets of a controller count, because it would make
 /// empty claims and other passwords in their place.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Which objects does the operator mean? | `selection` |
 //! | Which objects and fields do users write? | `configuration` |
-//! | What does an object become? | `planner`, and `services` and `claims` for those kinds |
+//! | What does an object become? | `planner`, with `services`, `claims` and `versions` |
 //! | How is a difference shown? | `diff` |
 //!
 //! **Invariant:** a plan follows from the two states alone. After an interruption, a new one has the rest.
@@ -17,6 +17,7 @@ mod selection;
 mod services;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -80,8 +81,10 @@ pub enum Stage {
     Definitions,
     /// What pods need or are restricted by, and volumes.
     Settings,
-    /// Claims and Services.
+    /// Claims, Services, and the token Secrets, which are deleted without their ServiceAccount.
     Endpoints,
+    /// Returning LimitRanges, which may be stricter than a claim that they came after, and give pods their defaults.
+    Limits,
     /// All other built-in kinds.
     Workloads,
     /// Custom objects, whose webhooks may be among the workloads.

@@ -12,8 +12,9 @@ use state::resource::{
 };
 use state::{Key, Record, Resource, State};
 
-use super::configuration::{controller, copy_controlled, is_configuration, is_issued, manifest};
+use super::configuration::{TOKEN_TYPE, controller, copy_controlled, is_configuration, is_issued, manifest};
 use super::selection::{Selection, definition_of};
+use super::versions::VersionCache;
 use super::{Action, Awaited, FIELD_MANAGER, Facts, Request, SelectionError, Side, Stage, Step};
 use super::{claims, diff, services};
 use crate::object::header::{JobHeader, PodHeader};
@@ -30,11 +31,13 @@ pub(super) struct Planner<'a> {
     pub facts: &'a Facts<'a>,
     pub request: &'a Request,
     selection: Selection<'a>,
+    versions: VersionCache,
 }
 
 impl<'a> Planner<'a> {
     pub fn new(facts: &'a Facts<'a>, request: &'a Request) -> Result<Self, SelectionError> {
-        Ok(Self { facts, request, selection: Selection::new(request, facts.saved.state, facts.now.state)? })
+        let selection = Selection::new(request, facts.saved.state, facts.now.state)?;
+        Ok(Self { facts, request, selection, versions: VersionCache::default() })
     }
 
     pub fn steps(&self) -> Vec<Step> {
@@ -54,7 +57,7 @@ impl<'a> Planner<'a> {
         let selected = query::all_objects(saved.state).filter(|(key, stored)| {
             self.selection.names(key) || (self.selection.contains(key) && is_configuration(saved.state, key, stored))
         });
-        let steps = selected.map(|(key, stored)| match read(saved, stored) {
+        let steps = selected.map(|(key, stored)| match self.read(saved, key, stored) {
             Ok(object) => Step { object: manifest(object.clone()), ..self.step(Action::Create, key, &object) },
             Err(error) => self.unreadable(key, stored, error),
         });
@@ -65,11 +68,17 @@ impl<'a> Planner<'a> {
         let (saved, current) = (live(self.facts.saved.state, key), live(self.facts.now.state, key));
         let is_unchanged = saved.zip(current).is_some_and(|(saved, current)| is_same(saved, current));
         let is_controlled = |side: Side<'_>, stored| !is_configuration(side.state, key, stored);
-        if (is_unchanged && current.is_some_and(|current| !self.is_collected(current)))
-            || saved.is_some_and(|saved| is_controlled(self.facts.saved, saved))
+        if is_unchanged && current.is_some_and(|current| !self.is_collected(current)) {
+            return Vec::new();
+        }
+        if saved.is_some_and(|saved| is_controlled(self.facts.saved, saved))
             || current.is_some_and(|current| is_controlled(self.facts.now, current))
         {
-            return Vec::new();
+            let is_named = !self.request.names.is_empty() && self.selection.names(key);
+            let stored = saved.or(current).filter(|_| is_named);
+            return Vec::from_iter(
+                stored.map(|stored| self.remark(Action::Leave, key, stored, "is left to its controller".into())),
+            );
         }
 
         let Some(saved) = saved else { return Vec::from_iter(current.and_then(|newer| self.newer(key, newer))) };
@@ -81,6 +90,9 @@ impl<'a> Planner<'a> {
         match step.unwrap_or_else(|error| Some(self.unreadable(key, saved, error))) {
             Some(step) if is_claim && step.action == Action::Create => self.return_claim(key, saved, step),
             Some(step) if step.action == Action::Create => self.unblock(key).into_iter().chain([step]).collect(),
+            step if is_claim => {
+                step.into_iter().chain(current.and_then(|one| self.return_volume(key, saved, one))).collect()
+            }
             step => Vec::from_iter(step),
         }
     }
@@ -94,7 +106,7 @@ impl<'a> Planner<'a> {
             stage: Stage::Obstacles,
             details: vec!["loses its finalizers, so that it can be created again".to_owned()],
             object: json!({"metadata": {"uid": leaving.header.uid, "finalizers": null}}),
-            ..self.step(Action::Patch, key, &record::parse_or_skip(leaving)?)
+            ..self.step(Action::Patch, key, &self.identity(key, leaving))
         })
     }
 
@@ -122,7 +134,7 @@ impl<'a> Planner<'a> {
         Step {
             stage: if is_policy { Stage::Obstacles } else { Stage::Deletions },
             object: json!({"metadata": {"uid": stored.header.uid}}),
-            ..self.step(Action::Delete, key, &record::parse_or_skip(stored).unwrap_or_default())
+            ..self.step(Action::Delete, key, &self.identity(key, stored))
         }
     }
 
@@ -136,7 +148,7 @@ impl<'a> Planner<'a> {
             return Ok(None);
         }
 
-        let saved = read(self.facts.saved, stored)?;
+        let saved = self.read(self.facts.saved, key, stored)?;
         let mut step = self.step(Action::Create, key, &saved);
         if resource == JOBS && !is_named {
             let remark = "may have finished since; undo it by its name to run it again";
@@ -167,8 +179,8 @@ impl<'a> Planner<'a> {
 
     fn revert(&self, key: &Key, saved_record: &Record, current_record: &Record) -> Result<Option<Step>, String> {
         let now = self.facts.now.state;
-        let saved = read(self.facts.saved, saved_record)?;
-        let mut current = read(self.facts.now, current_record)?;
+        let saved = self.read(self.facts.saved, key, saved_record)?;
+        let mut current = self.read(self.facts.now, key, current_record)?;
         let resource = Resource::of(key);
 
         let is_controlled = resource == SECRETS
@@ -178,12 +190,18 @@ impl<'a> Planner<'a> {
         let keeps_content = is_controlled || matches!(resource, CLAIMS | PODS | JOBS);
         let mut object = manifest(if keeps_content { current.clone() } else { saved.clone() });
         if keeps_content && resource == CLAIMS {
-            json::copy(&mut object, &saved, "metadata.labels");
+            claims::copy_metadata(&mut object, &saved, &current);
         }
         copy_controlled(now, key, &mut object, &current);
         json::copy(&mut object, &current, "metadata.finalizers");
+        let mut remarks = Vec::new();
         match resource {
-            SERVICES => drop(services::fit(now, key, &mut object, &current)),
+            SERVICES => remarks = services::fit(now, key, &mut object, &current),
+            CLAIMS
+                if !["", json::text(&current, "spec.volumeName")].contains(&json::text(&saved, "spec.volumeName")) =>
+            {
+                remarks.push("has another volume, and the data of its former one is gone".to_owned());
+            }
             VOLUMES => json::copy(&mut object, &current, "spec.claimRef"),
             NAMESPACES => json::copy(&mut object, &current, "spec"),
             _ => {}
@@ -201,8 +219,11 @@ impl<'a> Planner<'a> {
         details.extend(pending_owners.iter().map(|owner| format!("gets its owner {}", json::text(owner, "name"))));
         details.extend((details.is_empty() && is_half_done).then(|| "gets its field managers back".to_owned()));
         if details.is_empty() {
-            return Ok(None);
+            return Ok(
+                (!remarks.is_empty()).then(|| self.remark(Action::Leave, key, current_record, remarks.join("; ")))
+            );
         }
+        details.extend(remarks);
         for (field, value) in identity {
             json::set(&mut object, field, value);
         }
@@ -266,7 +287,11 @@ impl<'a> Planner<'a> {
         let kind = if key.group.is_empty() { kind } else { format!("{kind}.{}", key.group) };
         Step {
             action,
-            stage: stage(key, action),
+            stage: if object["type"] == TOKEN_TYPE && action == Action::Create {
+                Stage::Endpoints
+            } else {
+                stage(key, action)
+            },
             name: format!("{kind}/{}", key.name),
             namespace: key.namespace.clone(),
             path: path(key, object),
@@ -276,8 +301,33 @@ impl<'a> Planner<'a> {
     }
 
     fn unreadable(&self, key: &Key, stored: &Record, error: String) -> Step {
-        let object = record::parse_or_skip(stored).unwrap_or_default();
-        Step { details: vec![format!("cannot be read: {error}")], ..self.step(Action::Blocked, key, &object) }
+        self.remark(Action::Blocked, key, stored, format!("cannot be read: {error}"))
+    }
+
+    /// Returns a step without a body.
+    fn remark(&self, action: Action, key: &Key, stored: &Record, remark: String) -> Step {
+        Step { details: vec![remark], ..self.step(action, key, &self.identity(key, stored)) }
+    }
+
+    /// Returns an object only for its type and its UID.
+    fn identity(&self, key: &Key, stored: &Record) -> Value {
+        let mut object = record::parse_or_skip(stored).unwrap_or_default();
+        if let Some(definition) = self.versions.of(self.facts, key) {
+            object["apiVersion"] = definition.preferred.clone().into();
+        }
+        object
+    }
+
+    /// Returns an object as the API shows it.
+    fn read(&self, side: Side<'_>, key: &Key, stored: &Record) -> Result<Value, String> {
+        let plain = encryption::decrypt_record(stored, Some(side.keys)).map_err(|error| error.to_string())?;
+        // This also rejects a quarantined object.
+        record::parse(&plain).map_err(|error| error.to_string())?;
+        let mut object = serde_json::from_slice(&plain.json()).map_err(|error| error.to_string())?;
+        if let Some(definition) = self.versions.of(self.facts, key) {
+            definition.convert(&mut object)?;
+        }
+        Ok(object)
     }
 }
 
@@ -295,14 +345,6 @@ fn is_custom(key: &Key) -> bool {
 fn containers(key: &Key) -> Vec<Key> {
     let namespace = (!key.namespace.is_empty()).then(|| Key::namespace(&key.namespace));
     namespace.into_iter().chain(is_custom(key).then(|| definition_of(key))).collect()
-}
-
-/// Returns an object as the API shows it.
-fn read(side: Side<'_>, stored: &Record) -> Result<Value, String> {
-    let plain = encryption::decrypt_record(stored, Some(side.keys)).map_err(|error| error.to_string())?;
-    // This also rejects a quarantined object.
-    record::parse(&plain).map_err(|error| error.to_string())?;
-    serde_json::from_slice(&plain.json()).map_err(|error| error.to_string())
 }
 
 pub(super) fn path(key: &Key, object: &Value) -> String {
@@ -325,6 +367,7 @@ fn stage(key: &Key, action: Action) -> Stage {
         NAMESPACES | CRDS | CSI_DRIVERS => Stage::Definitions,
         PRIORITY_CLASSES | STORAGE_CLASSES | INGRESS_CLASSES | RUNTIME_CLASSES => Stage::Definitions,
         SERVICE_ACCOUNTS | ROLES | CLUSTER_ROLES | ROLE_BINDINGS | CLUSTER_ROLE_BINDINGS => Stage::Settings,
+        LIMIT_RANGES if action == Action::Create => Stage::Limits,
         SECRETS | CONFIG_MAPS | LIMIT_RANGES | NETWORK_POLICIES | VOLUMES => Stage::Settings,
         CLAIMS | SERVICES => Stage::Endpoints,
         _ if is_custom(key) => Stage::CustomObjects,

@@ -2,10 +2,10 @@
 
 use objects::ServedKindSet;
 use serde_json::Value;
-use state::resource::{CRDS, NAMESPACES};
+use state::resource::{CLAIMS, CRDS, NAMESPACES, SECRETS, STATEFUL_SETS};
 use state::{Key, Resource, State};
 
-use crate::object::{json, record};
+use crate::object::{json, query, record};
 use crate::recovery::merge::live;
 use crate::registry::definition_key;
 
@@ -29,7 +29,9 @@ pub enum SelectionError {
     #[error("there is no kind `{0}`, neither in the cluster nor in the snapshot")]
     UnknownKind(String),
     /// The object with this description does not exist.
-    #[error("there is no {0}, neither in the cluster nor in the snapshot")]
+    #[error(
+        "there is no {0}, neither in the cluster nor in the snapshot; see docs/runbooks/undo-change.md#if-it-is-different"
+    )]
     UnknownObject(String),
 }
 
@@ -54,7 +56,14 @@ impl<'a> Selection<'a> {
             return Err(SelectionError::UnknownObject(format!("namespace {namespace}")));
         }
         if let Some(name) = names.iter().find(|name| !keys().any(|key| key.name == **name && selection.names(key))) {
-            let place = if namespace.is_empty() { String::new() } else { format!(" in the namespace {namespace}") };
+            let is_global = selection.resource.as_ref().is_some_and(|(group, plural)| {
+                ServedKindSet::builtin().by_resource(group, plural).is_some_and(|kind| !kind.namespaced)
+            });
+            let place = if namespace.is_empty() || is_global {
+                String::new()
+            } else {
+                format!(" in the namespace {namespace}")
+            };
             return Err(SelectionError::UnknownObject(format!("{kind} {name}{place}")));
         }
         Ok(selection)
@@ -68,8 +77,24 @@ impl<'a> Selection<'a> {
             && (namespace.is_empty() || key.namespace.is_empty() || key.namespace == *namespace)
     }
 
-    /// A namespace includes its objects, and so does a definition that was deleted.
+    /// An object includes its deleted claims and Secrets, because its controller would make others in their place.
     pub fn contains(&self, key: &Key) -> bool {
+        let is_data = matches!(Resource::of(key), CLAIMS | SECRETS);
+        self.covers(key) || (is_data && self.was_deleted(key) && self.makers(key).any(|maker| self.covers(maker)))
+    }
+
+    /// Returns the saved objects whose controller would create this claim or Secret.
+    fn makers<'b>(&'b self, key: &'b Key) -> impl Iterator<Item = &'b Key> {
+        let owner = self.saved.get(key).and_then(|stored| self.saved.by_uid(query::controller_of(stored)?));
+        let stem = key.name.trim_end_matches(|one: char| one.is_ascii_digit());
+        let is_claim_of = move |set: &&Key| Resource::of(key) == CLAIMS && stem.ends_with(&format!("-{}-", set.name));
+        owner
+            .into_iter()
+            .chain(self.saved.list(STATEFUL_SETS, Some(&key.namespace)).map(|(set, _)| set).filter(is_claim_of))
+    }
+
+    /// A namespace covers its objects, and so does a definition that was deleted.
+    fn covers(&self, key: &Key) -> bool {
         let namespace = &self.request.namespace;
         let Some((group, plural)) = &self.resource else {
             return namespace.is_empty() || key.namespace == *namespace || *key == Key::namespace(namespace);

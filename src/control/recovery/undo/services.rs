@@ -27,7 +27,7 @@ pub(super) fn fit(now: &State, key: &Key, service: &mut Value, current: &Value) 
         // They cannot be changed.
         CLUSTER_IP_FIELDS.iter().for_each(|field| json::copy(service, current, field));
     } else if !taken.is_empty() {
-        remarks.push(format!("gets another address, because {taken} is taken"));
+        remarks.push(format!("cannot have its address {taken}, which is taken"));
         CLUSTER_IP_FIELDS.iter().for_each(|field| json::remove(service, field));
     }
 
@@ -36,7 +36,7 @@ pub(super) fn fit(now: &State, key: &Key, service: &mut Value, current: &Value) 
         if is_taken(format!("nodeport/{}/{number}", json::text(port, "protocol"))) {
             let same = json::items(current, "spec.ports").iter().find(|other| other["name"] == port["name"]);
             json::copy(port, same.unwrap_or(&Value::Null), "nodePort");
-            remarks.push(format!("gets another node port, because {number} is taken"));
+            remarks.push(format!("cannot have its node port {number}, which is taken"));
         }
     }
     let health_port = "spec.healthCheckNodePort";

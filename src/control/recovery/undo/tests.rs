@@ -2,7 +2,8 @@
 
 use serde_json::json;
 use state::resource::{
-    AUTOSCALERS, CLAIMS, CONFIG_MAPS, CRDS, DEPLOYMENTS, JOBS, LEASES, NAMESPACES, SECRETS, SERVICES, STATEFUL_SETS,
+    AUTOSCALERS, CLAIMS, CONFIG_MAPS, CRDS, DEPLOYMENTS, JOBS, LEASES, LIMIT_RANGES, NAMESPACES, SECRETS,
+    SERVICE_ACCOUNTS, SERVICES, STATEFUL_SETS,
 };
 use state::{Key, Resource};
 
@@ -100,7 +101,8 @@ fn a_deleted_namespace_returns_in_order_without_what_controllers_make() {
     assert!(erased[2].details[0].starts_with("WITHOUT") && erased[2].object["spec"]["volumeName"].is_null());
 
     let alone = Request { namespace: "shop".into(), ..request("sts db") };
-    assert_eq!(summary(&try_plan(&saved, &world, &alone, true).expect("a plan")), ["Blocked statefulset.apps/db"]);
+    let blocked = ["Blocked persistentvolumeclaim/data-db-0", "Blocked statefulset.apps/db"];
+    assert_eq!(summary(&try_plan(&saved, &world, &alone, true).expect("a plan")), blocked);
 }
 
 #[test]
@@ -155,7 +157,7 @@ fn a_definition_returns_with_its_objects_and_their_passwords() {
 
     let definition = "Create customresourcedefinition.apiextensions.k8s.io/widgets.example.com";
     let own = [definition, "Create widget.example.com/one"];
-    assert_eq!(summary(&steps(&saved, &world, "crd widgets.example.com")), own);
+    assert_eq!(summary(&steps(&saved, &world, "crd widgets.example.com")), [own[0], "Create secret/password", own[1]]);
 
     let all = steps(&saved, &world, "");
     assert_eq!(summary(&all), [own[0], "Create configmap/tied", "Create secret/password", own[1]]);
@@ -183,7 +185,7 @@ fn a_service_keeps_only_the_addresses_that_are_free() {
         object["spec"]["clusterIP"] == "10.96.0.77" && object["spec"]["ports"][0]["nodePort"].is_null(),
         "{object}"
     );
-    assert_eq!(details, ["gets another node port, because 30077 is taken"]);
+    assert_eq!(details, ["cannot have its node port 30077, which is taken"]);
 }
 
 #[test]
@@ -220,4 +222,87 @@ fn no_claim_that_is_in_use_is_replaced() {
         found[1].awaits[0].uid, found[0].object["metadata"]["uid"],
         "the volume waits for the newer claim to go"
     );
+}
+
+#[test]
+fn a_workload_returns_with_its_claim_and_that_with_its_volume_even_in_a_second_run() {
+    let mut world = World::with_nodes(1);
+    let claim = database(&mut world, "default", "db");
+    let saved = world.state.clone();
+    delete(&mut world, &STATEFUL_SETS.key("default", "db"));
+    delete(&mut world, &claim);
+
+    let found = steps(&saved, &world, "sts db");
+    assert_eq!(
+        summary(&found),
+        ["Create persistentvolume", "Create persistentvolumeclaim/data-db-0", "Create statefulset.apps/db"]
+    );
+
+    create(&mut world, CLAIMS, &claim.name, found[1].object.clone());
+    assert_eq!(summary(&steps(&saved, &world, "pvc")), ["Create persistentvolume"]);
+}
+
+#[test]
+fn a_volume_that_a_user_has_retained_stays_so() {
+    let mut world = World::with_nodes(1);
+    let claim = database(&mut world, "default", "db");
+    let volume = crate::storage::volume_of(world.state.get(&claim).expect("the claim")).expect("a volume");
+    let saved = world.state.clone();
+    world.change(&volume, "spec.persistentVolumeReclaimPolicy", "Retain".into());
+    delete(&mut world, &STATEFUL_SETS.key("default", "db"));
+    delete(&mut world, &claim);
+
+    let policy = |world: &World| steps(&saved, world, "pvc")[0].object["spec"]["persistentVolumeReclaimPolicy"].clone();
+    assert_eq!(policy(&world), "Retain");
+    world.edit(&volume, |volume| volume["metadata"]["annotations"]["hactl.io/retained-for-undo"] = "true".into());
+    assert_eq!(policy(&world), "Delete");
+}
+
+#[test]
+fn objects_return_in_a_version_and_an_order_that_are_accepted() {
+    let mut world = World::with_nodes(1);
+    world.define(WIDGETS, "Widget");
+    let token = json!({"type": "kubernetes.io/service-account-token",
+        "metadata": {"annotations": {"kubernetes.io/service-account.name": "ci"}}});
+    let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget"});
+    let claim = json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+    let objects = [
+        (SERVICE_ACCOUNTS, json!({})),
+        (CLAIMS, claim),
+        (SECRETS, token),
+        (LIMIT_RANGES, json!({})),
+        (WIDGETS, widget),
+    ];
+    let keys = objects.map(|(resource, object)| create(&mut world, resource, "ci", in_default(object)));
+    let saved = world.state.clone();
+    keys.iter().rev().for_each(|key| world.remove(key));
+    world.edit(&CRDS.key("", "widgets.example.com"), |definition| {
+        definition["spec"]["versions"][0]["name"] = "v2".into()
+    });
+
+    let found =
+        try_plan(&saved, &world, &Request { namespace: "default".into(), ..request("") }, true).expect("a plan");
+    let stages: Vec<_> = found.iter().map(|step| step.stage).collect();
+    assert_eq!(stages, [Stage::Settings, Stage::Endpoints, Stage::Endpoints, Stage::Limits, Stage::CustomObjects]);
+    assert_eq!(found[4].path, "/apis/example.com/v2/namespaces/default/widgets/ci");
+}
+
+#[test]
+fn a_node_is_told_again_when_a_volume_that_has_returned_is_deleted() {
+    let mut world = World::with_nodes(1);
+    let claim = database(&mut world, "default", "db");
+    let saved = world.state.clone();
+    delete(&mut world, &STATEFUL_SETS.key("default", "db"));
+    let mut notices = Vec::new();
+    for _ in 0..2 {
+        let volume = crate::storage::volume_of(world.state.get(&claim).expect("the claim")).expect("a volume");
+        delete(&mut world, &claim);
+        notices.push(world.list(state::resource::NODES, "").remove(0).1["metadata"]["annotations"].clone());
+        world.remove(&volume);
+
+        let [volume_step, claim_step] = <[Step; 2]>::try_from(steps(&saved, &world, "pvc")).expect("two steps");
+        create(&mut world, state::resource::VOLUMES, &volume.name, volume_step.object);
+        create(&mut world, CLAIMS, &claim.name, claim_step.object);
+    }
+    assert_ne!(notices[0], notices[1]);
 }

@@ -3,7 +3,7 @@
 //! | Object | Returns if it is newer than the state, and |
 //! |---|---|
 //! | a pod | its controller has a pod that is not known to run. It takes that one's place, so the count stays |
-//! | a claim and its volume | the claim's name is free, or belongs to a saved claim that no other pod uses |
+//! | a claim and its volume | the claim's name is free, or belongs to a saved claim that no pod is known to use |
 //!
 //! A saved pod on a node that has yet to connect may be running after all. That node then offers it, and it takes
 //! another's place in turn.
@@ -20,7 +20,7 @@ use objects::kinds::builtin;
 use rpc::pb;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use state::resource::{CLAIMS, DAEMON_SETS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, VOLUMES};
+use state::resource::{CLAIMS, DAEMON_SETS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS, VOLUMES};
 use state::{Command, Key, Precondition, PutObjectOp, Record, Resource, State, StoreTransactionOp};
 
 use crate::sessions::reports;
@@ -178,7 +178,7 @@ impl Offer {
         if !is_lost || !(offered.is_newer || restored.account(&self.node).displaced.contains(uid)) {
             return None;
         }
-        let put = record::put(&builtin::POD, &offered.object).ok()?;
+        let put = record::put(&builtin::POD, &with_saved_controller(restored.state, offered.object.clone())).ok()?;
         let pod = record::from_put(put.clone(), 0);
         if !PodHeader::new(&pod).is_active() {
             return None;
@@ -226,10 +226,16 @@ impl Offer {
         }
 
         if let Some(saved) = saved.filter(|saved| saved.header.uid != uid) {
-            let mut users = state.list(PODS, Some(&key.namespace)).filter(|(user, _)| Some(*user) != leaving);
-            let is_used = users.any(|(_, pod)| PodHeader::new(pod).claim_names().any(|name| name == key.name));
-            if is_used || saved.created > restored.gap.revision {
+            if saved.created > restored.gap.revision {
                 return None;
+            }
+            for (user, pod) in state.pods_with_claim(key).filter(|(user, _)| Some(*user) != leaving) {
+                restored.doubt(pod)?;
+                // The volume may be out of its node's reach. Its controller makes another.
+                if pod.header.node != self.node {
+                    query::controller_of(pod)?;
+                    delete(user, pod, command);
+                }
             }
             let former = storage::volume_of(saved).filter(|former| *former != volume_key);
             command.ops.extend(former.map(StoreTransactionOp::delete));
@@ -249,16 +255,34 @@ impl Offer {
     }
 }
 
+/// Points a pod at the saved workload with the name of its controller, which may have been created again since.
+fn with_saved_controller(state: &State, mut pod: Value) -> Value {
+    let namespace = objects::meta::namespace(&pod).to_owned();
+    for reference in json::items_mut(&mut pod, "metadata.ownerReferences") {
+        let resource = match json::text(reference, "kind") {
+            "ReplicaSet" => REPLICA_SETS,
+            "StatefulSet" => STATEFUL_SETS,
+            "DaemonSet" => DAEMON_SETS,
+            _ => continue,
+        };
+        let saved = state.get(&resource.key(&namespace, json::text(reference, "name")));
+        if let Some(saved) = saved.filter(|_| reference["apiVersion"] == "apps/v1") {
+            reference["uid"] = saved.header.uid.clone().into();
+        }
+    }
+    pod
+}
+
 fn delete(key: &Key, stored: &Record, command: &mut Command) {
     command.preconditions.push(Precondition::uid(key.clone(), &stored.header.uid));
     command.ops.push(StoreTransactionOp::delete(key.clone()));
 }
 
-/// A node knows only a claim's identity and access modes. The rest of its spec follows from its volume.
+/// A node knows only a claim's identity, size and access modes. The rest of its spec follows from its volume.
 fn rebuilt_claim(known: &Value, volume: &Value) -> Value {
     let mut claim = json!({
         "metadata": known["metadata"],
-        "spec": {"accessModes": known["spec"]["accessModes"], "resources": {"requests": volume["spec"]["capacity"]},
+        "spec": {"accessModes": known["spec"]["accessModes"], "resources": known["spec"]["resources"],
             "storageClassName": json::text(volume, "spec.storageClassName")},
         "status": {"phase": "Pending"},
     });

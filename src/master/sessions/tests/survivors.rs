@@ -59,7 +59,8 @@ fn with_claim((resource, mut pod): (&'static str, Value)) -> (&'static str, Valu
 /// Returns the claim `data` with this UID, and its volume of that name.
 fn bound(namespace: &str, uid: &str) -> [(&'static str, Value); 2] {
     let metadata = json!({"name": "data", "namespace": namespace, "uid": uid});
-    let claim = json!({"metadata": metadata, "spec": {"volumeName": uid, "accessModes": ["ReadWriteOnce"]}});
+    let claim = json!({"metadata": metadata, "spec": {"volumeName": uid, "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": "1Gi"}}}});
     let volume = json!({"metadata": {"name": uid, "uid": format!("volume-{uid}")},
         "spec": {"claimRef": metadata, "capacity": {"storage": "2Gi"}, "storageClassName": "local-path"}});
     [(CLAIMS.name, claim), (VOLUMES.name, volume)]
@@ -157,7 +158,7 @@ async fn a_newer_claim_returns_with_its_volume_and_namespace() {
     assert_eq!(cluster.uids(VOLUMES), ["volume-one"]);
     let state = cluster.sessions.state();
     let claim = control::object::record::parse(state.get(&CLAIMS.key("newer", "data")).expect("the claim"));
-    let expected = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}},
+    let expected = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}},
         "storageClassName": "local-path", "volumeName": "one"});
     assert_eq!(claim.expect("readable")["spec"], expected);
 }
@@ -175,4 +176,16 @@ async fn a_claim_that_was_created_again_replaces_the_saved_one_unless_that_is_in
         let found = [PODS, CLAIMS, VOLUMES].map(|resource| cluster.uids(resource)).concat();
         assert_eq!(found, [format!("db-0/{kept}"), kept.to_owned(), format!("volume-{kept}")]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_workload_that_was_created_again_keeps_its_pod_and_its_new_claim() {
+    let saved = [with_claim(owned("web-a", "n1")), with_claim(owned("web-b", "n1"))];
+    let cluster = restore(true, &[&bound("default", "old")[..], &saved].concat());
+    let mut pod = with_claim(owned("web-c", "n2"));
+    pod.1["metadata"]["ownerReferences"] =
+        json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "again", "controller": true}]);
+
+    cluster.connect("n2", &[&bound("default", "new")[..], &[pod]].concat()).await;
+    assert_eq!([PODS, CLAIMS].map(|resource| cluster.uids(resource)).concat(), ["web-c", "new"]);
 }

@@ -177,3 +177,30 @@ fn a_node_learns_whether_a_claim_has_a_single_writer() {
         assert_eq!(SharingMode::from_claim(&sent), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_gets_only_its_own_volume_for_a_kept_folder_and_an_order_to_erase_lasts() {
+    let mut state = cluster();
+    let metadata = json!({"name": "back", "uid": "back", "annotations": {objects::kinds::SELECTED_NODE: "n1"}});
+    store(&mut state, "persistentvolumes", &json!({"metadata": metadata}));
+    let (sessions, _senders) = sessions(state);
+    let report = async |node: &str, names: &[&str], deleted_at| {
+        let folder = |name: &&str| pb::VolumeFolder { name: (*name).into(), claim: String::new(), deleted_at };
+        let folders = pb::VolumeFolders { folders: names.iter().map(folder).collect() };
+        assert_eq!(write(&sessions, node, Write::VolumeFolders(folders)).await, 200);
+    };
+
+    report("n1", &["back", "gone"], Some(1)).await;
+    report("n2", &["back"], Some(1)).await;
+    assert_eq!([assigned_resources(&sessions, "n1"), assigned_resources(&sessions, "n2")], ["persistentvolumes", ""]);
+    assert_eq!(volume_folders::problems(&sessions.state()).count(), 0, "a kept folder needs no claim");
+
+    let order = volume_folders::erase(&sessions.state(), "gone", jiff::Timestamp::UNIX_EPOCH).expect("a kept folder");
+    sessions.replica().propose(order).await.expect("written");
+    report("n1", &["gone"], Some(1)).await;
+    assert_eq!(assigned_resources(&sessions, "n1"), rpc::markers::ERASED_VOLUME);
+    assert!(!volume_folders::may_have(&sessions.state(), "n1", "gone"));
+
+    report("n1", &["gone"], Some(2)).await;
+    assert_eq!(assigned_resources(&sessions, "n1"), "", "it was deleted once more");
+}
