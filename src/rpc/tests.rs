@@ -296,6 +296,21 @@ struct FakeClusterService(CaBundles, u32);
 impl pb::cluster_server::Cluster for FakeClusterService {
     type RotateStream = tokio_stream::Pending<Result<pb::Progress, Status>>;
     type ImportImagesStream = tokio_stream::Pending<Result<pb::ImportedImages, Status>>;
+    type PlanUndoStream = tokio_stream::Pending<Result<pb::UndoPart, Status>>;
+
+    async fn plan_undo(
+        &self,
+        _: Request<tonic::Streaming<pb::UndoRequest>>,
+    ) -> Result<Response<Self::PlanUndoStream>, Status> {
+        Err(Status::internal(""))
+    }
+
+    async fn deleted_volumes(
+        &self,
+        _: Request<pb::DeletedVolumesRequest>,
+    ) -> Result<Response<pb::DeletedVolumesResponse>, Status> {
+        Err(Status::internal(""))
+    }
 
     async fn import_images(
         &self,
