@@ -38,6 +38,7 @@ const VALUES: &[(&str, &str)] = &[
     ("console-oidc-issuer", "https://127.0.0.1:1"),
     ("console-oidc-scopes", "openid,groups"),
     ("dns-forward", "127.0.0.53"),
+    ("deleted-volume-retention", "0"),
     ("event-ttl", "2h"),
     ("external-ips", "198.51.100.1"),
     ("history-bytes", "64MiB"),

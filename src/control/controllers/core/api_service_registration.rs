@@ -19,7 +19,7 @@ use crate::aggregation::{api_service_key, local_priorities};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// The label of the APIServices that this controller creates: `onstart` for built-in groups, otherwise `true`.
-const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+pub(crate) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
 /// The controller that creates and deletes the APIServices of locally served APIs.
 pub const CONTROLLER: Controller = Controller {

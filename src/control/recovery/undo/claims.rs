@@ -88,7 +88,7 @@ impl Planner<'_> {
                 steps.push(self.offer(volume, step.awaits.clone()));
             }
             None if ClaimHeader::new(saved).volume_name().is_empty() => {}
-            None if storage::volume_of(saved).is_some_and(|volume| self.facts.saved.state.get(&volume).is_none()) => {
+            None if !ClaimHeader::new(saved).is_bound() => {
                 step.details.push("without a volume, as it was then; an earlier snapshot may have that".to_owned());
             }
             None => {

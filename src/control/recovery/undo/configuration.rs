@@ -6,12 +6,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use objects::meta;
 use serde_json::Value;
 use state::resource::{
-    AUTOSCALERS, CERTIFICATE_REQUESTS, CLAIMS, CLUSTER_ROLES, CONFIG_MAPS, CRDS, CSI_CAPACITIES, CSI_NODES,
-    DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS, EVENTS, IP_ADDRESSES, LEASES, MUTATING_WEBHOOKS, NODES, PODS,
-    SECRETS, SERVICE_ACCOUNTS, SERVICES, VALIDATING_WEBHOOKS, VOLUME_ATTACHMENTS, VOLUMES,
+    API_SERVICES, AUTOSCALERS, CERTIFICATE_REQUESTS, CLAIMS, CLUSTER_ROLES, CONFIG_MAPS, CRDS, CSI_CAPACITIES,
+    CSI_NODES, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS, EVENTS, IP_ADDRESSES, LEASES, MUTATING_WEBHOOKS,
+    NODES, PODS, SECRETS, SERVICE_ACCOUNTS, SERVICES, VALIDATING_WEBHOOKS, VOLUME_ATTACHMENTS, VOLUMES,
 };
 use state::{Key, Record, Resource, Revision, State};
 
+use crate::controllers::core::api_service_registration::AUTOMANAGED;
 use crate::object::header::{AutoscalerHeader, PodHeader};
 use crate::object::{json, query, record, reserved};
 use crate::recovery::locks::is_lock;
@@ -36,6 +37,7 @@ pub(super) fn is_configuration(state: &State, key: &Key, stored: &Record) -> boo
         SERVICES | ENDPOINT_SLICES => !is_api,
         ENDPOINTS => !is_api && !has_selector(state, key) && !is_lock(stored),
         CONFIG_MAPS => key.name != "kube-root-ca.crt" && !is_published.contains(key) && !is_lock(stored),
+        API_SERVICES => stored.header.labels.get(AUTOMANAGED).is_none(),
         PODS => !PodHeader::new(stored).is_mirror(),
         VOLUMES => record::parse_or_skip(stored).is_some_and(|volume| !is_provisioned(&volume)),
         _ => true,

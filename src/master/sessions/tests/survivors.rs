@@ -60,7 +60,7 @@ fn with_claim((resource, mut pod): (&'static str, Value)) -> (&'static str, Valu
 fn bound(namespace: &str, uid: &str) -> [(&'static str, Value); 2] {
     let metadata = json!({"name": "data", "namespace": namespace, "uid": uid});
     let claim = json!({"metadata": metadata, "spec": {"volumeName": uid, "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": "1Gi"}}}});
+        "resources": {"requests": {"storage": "1Gi"}}}, "status": {"phase": "Bound"}});
     let volume = json!({"metadata": {"name": uid, "uid": format!("volume-{uid}")},
         "spec": {"claimRef": metadata, "capacity": {"storage": "2Gi"}, "storageClassName": "local-path"}});
     [(CLAIMS.name, claim), (VOLUMES.name, volume)]
