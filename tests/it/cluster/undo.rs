@@ -61,6 +61,17 @@ fn a_namespace_returns_with_its_owners_addresses_and_field_managers() {
     let owner = json!({"apiVersion": "example.com/v1", "kind": "Widget", "name": "one", "uid": uid("widget/one")});
     apply(&local, &[core("ConfigMap", "tied", json!({"metadata": {"ownerReferences": [owner]}}))]);
     let service = get(&local, "service/web");
+    // The first write gives the ConfigMap its manager back, but would also give it the Service's address.
+    for created in ["configmap plain --from-literal=a=b", "service clusterip plain --tcp=80"] {
+        let words = ["create", "-n", "shop", "--field-manager=a&b c"].into_iter().chain(created.split(' '));
+        local.kubectl(&words.collect::<Vec<_>>());
+    }
+    let managers = |object| {
+        let mut managers = get(&local, object)["metadata"]["managedFields"].take();
+        managers[0]["time"].take();
+        managers
+    };
+    let plain_managers = ["configmap/plain", "service/plain"].map(managers);
     save(&local);
 
     local.kubectl(&["delete", "--wait=false", "namespace/shop", "crd/widgets.example.com"]);
@@ -72,6 +83,7 @@ fn a_namespace_returns_with_its_owners_addresses_and_field_managers() {
 
     assert_eq!(get(&local, "service/web")["spec"], service["spec"]);
     assert_eq!(get(&local, "service/web")["metadata"]["managedFields"], service["metadata"]["managedFields"]);
+    assert_eq!(["configmap/plain", "service/plain"].map(managers), plain_managers);
     assert_ne!(uid("widget/one"), owner["uid"]);
     assert_eq!(get(&local, "configmap/tied")["metadata"]["ownerReferences"][0]["uid"], uid("widget/one"));
     local.kubectl(&["get", "configmap", "newer"]);

@@ -7,7 +7,7 @@
 //! Returning policies and the deletions follow in the same way, so that they cannot get in the way.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -47,7 +47,8 @@ enum Failure {
 /// Fails if the API does not respond.
 pub(super) async fn run<'a>(client: &kube::Client, steps: &'a [Step]) -> Result<Vec<(&'a Step, String)>> {
     let deadline = Instant::now() + DELETION_TIMEOUT;
-    let writer = Writer { client, deadline, progress: Progress::new(), uids: RefCell::default() };
+    let writer =
+        Writer { client, deadline, progress: Progress::new(), uids: RefCell::default(), managed: RefCell::default() };
     let steps: Vec<&Step> =
         steps.iter().filter(|step| !matches!(step.action, Action::Blocked | Action::Leave)).collect();
 
@@ -68,6 +69,8 @@ struct Writer<'a> {
     progress: Progress,
     /// The UIDs of the written objects, by those that they have in the snapshot.
     uids: RefCell<BTreeMap<String, String>>,
+    /// The paths of the objects whose first write has given them their saved field manager.
+    managed: RefCell<BTreeSet<String>>,
 }
 
 impl Writer<'_> {
@@ -118,6 +121,11 @@ impl Writer<'_> {
             _ => {
                 let written = self.put(step).await?;
                 self.uids.borrow_mut().insert(step.saved_uid.clone(), meta::uid(&written).to_owned());
+                if let (Some(saved), [entry]) = (sole_writer(step), json::items(&written, "metadata.managedFields"))
+                    && ["manager", "fieldsV1"].iter().all(|field| entry[field] == saved[field])
+                {
+                    self.managed.borrow_mut().insert(step.path.clone());
+                }
                 return Ok(());
             }
         };
@@ -131,12 +139,12 @@ impl Writer<'_> {
     /// Creates or replaces an object, whichever its state calls for by now.
     async fn put(&self, step: &Step) -> Result<Value, Failure> {
         let collection = step.path.rsplit_once('/').map_or("", |(collection, _)| collection);
+        let manager = sole_writer(step).map_or(FIELD_MANAGER, |entry| json::text(entry, "manager"));
         let mut object = step.object.clone();
         for _ in 1..MAX_ATTEMPTS {
             let exists = !meta::uid(&object).is_empty();
-            let sent =
-                if exists { self.send("PUT", &step.path, &object) } else { self.send("POST", collection, &object) };
-            match sent.await {
+            let (method, path) = if exists { ("PUT", step.path.as_str()) } else { ("POST", collection) };
+            match self.send_as(manager, method, path, &object).await {
                 Err(Failure::Refused(code, _)) if code == 409 || (code == 404 && exists) => {}
                 result => return result,
             }
@@ -190,7 +198,8 @@ impl Writer<'_> {
         }
 
         // A write that changes a field would make this command its manager.
-        let managers = (!step.managers.is_empty()).then(|| json!({"managedFields": step.managers}));
+        let lacks_managers = !step.managers.is_empty() && !self.managed.borrow().contains(&step.path);
+        let managers = lacks_managers.then(|| json!({"managedFields": step.managers}));
         for metadata in [metadata].into_iter().chain(managers).filter(|patch| !meta::is_empty(patch)) {
             self.send("PATCH", &step.path, &json!({"metadata": metadata})).await?;
         }
@@ -215,8 +224,13 @@ impl Writer<'_> {
     }
 
     async fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value, Failure> {
+        self.send_as(FIELD_MANAGER, method, path, body).await
+    }
+
+    async fn send_as(&self, manager: &str, method: &str, path: &str, body: &Value) -> Result<Value, Failure> {
         let media = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
-        let url = format!("{path}?fieldManager={FIELD_MANAGER}");
+        let manager: String = url::form_urlencoded::byte_serialize(manager.as_bytes()).collect();
+        let url = format!("{path}?fieldManager={manager}");
         self.exchange(request(method, &url, "application/json", Some((media, body.to_string().into_bytes())))).await
     }
 
@@ -227,6 +241,13 @@ impl Writer<'_> {
             other => Failure::Interrupted(user_error(other)),
         })
     }
+}
+
+/// Returns the saved field manager of an object that one client has created, and that one write can bring back.
+fn sole_writer(step: &Step) -> Option<&Value> {
+    let [entry] = step.managers.as_slice() else { return None };
+    let is_one_write = step.action == Action::Create && step.pending_owners.is_empty() && !step.has_address_hint;
+    (is_one_write && entry["operation"] == "Update").then_some(entry)
 }
 
 /// Returns whether a refusal may end once what the undo has created is ready.
