@@ -135,7 +135,8 @@ impl Comparison {
         let candidates = all.iter().filter(|(time, _)| *time <= limit);
         let mut fallback: Option<Found> = None;
         for (_, location) in candidates.take(if until.is_some() { 1 } else { MAX_SEARCHED }) {
-            let (this, name) = (self.clone(), location.path().to_owned());
+            let this = self.clone();
+            let name = location.path().to_owned();
             let found = location.read(move |file| this.compare(file, Some(&name))).await;
             let found = match (found, &fallback) {
                 (Ok(found), _) => found,

@@ -80,7 +80,9 @@ impl Writer<'_> {
         steps: &[&'s Step],
         work: impl AsyncFn(&Self, &Step) -> Result<(), Failure>,
     ) -> Result<(Vec<&'s Step>, Vec<(&'s Step, String)>)> {
-        let (mut done, mut refused, mut pending) = (Vec::new(), Vec::new(), steps.to_vec());
+        let mut done = Vec::new();
+        let mut refused = Vec::new();
+        let mut pending = steps.to_vec();
         let mut retry_until = None;
         while !pending.is_empty() {
             let may_retry = retry_until.is_none_or(|until| Instant::now() < until);

@@ -29,7 +29,8 @@ pub use self::selection::{Request, SelectionError};
 pub use self::services::ADDRESS_HINT;
 use crate::context::SecretEncryptor;
 
-/// The field manager of an undo's writes. An object has it only until its former managers are put back.
+/// The field manager of an undo's writes, except those that create an object under its only former manager. An object
+/// has it only until its former managers are put back.
 pub const FIELD_MANAGER: &str = "hactl-undo";
 
 /// A state, with the keys for its Secrets.

@@ -65,7 +65,8 @@ impl<'a> Planner<'a> {
     }
 
     fn decide(&self, key: &Key) -> Vec<Step> {
-        let (saved, current) = (live(self.facts.saved.state, key), live(self.facts.now.state, key));
+        let saved = live(self.facts.saved.state, key);
+        let current = live(self.facts.now.state, key);
         let is_unchanged = saved.zip(current).is_some_and(|(saved, current)| is_same(saved, current));
         let is_controlled = |side: Side<'_>, stored| !is_configuration(side.state, key, stored);
         if is_unchanged && current.is_some_and(|current| !self.is_collected(current)) {

@@ -74,7 +74,9 @@ impl Node {
 
     fn assign(&self, resource: &str, name: &str, uid: &str) {
         let json = json!({"metadata": {"name": name}, "spec": {"csi": {"driver": LOCAL_DRIVER, "volumeHandle": name}}});
-        let (resource, name, uid) = (resource.into(), name.into(), uid.into());
+        let resource = resource.into();
+        let name = name.into();
+        let uid = uid.into();
         let namespace = String::new();
         let object = CachedObject {
             resource,

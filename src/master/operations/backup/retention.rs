@@ -187,7 +187,8 @@ mod tests {
     fn simulate(step: i64, on_every_master: bool, check: impl Fn(&[i64])) {
         let target = SnapshotDestination::Directory("/".into());
         let config = AutoSnapshotConfig { interval: Duration::from_hours(12), keep: 5, target, on_every_master };
-        let (mut names, mut recorded) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut recorded = Vec::new();
         for now in (NOW..NOW + 10 * DAY).step_by(step as usize) {
             names.push(name("c-1", now));
             recorded = [thin_out(recorded, &config, now - step), vec![now]].concat();

@@ -47,8 +47,12 @@ impl Inputs {
         if self.interval.is_zero() {
             return Ok(None);
         }
-        let (interval, keep, on_every_master) = (self.interval, self.keep, self.dir.is_none());
-        Ok(Some(AutoSnapshotConfig { interval, keep, target: self.destination(data_dir)?, on_every_master }))
+        Ok(Some(AutoSnapshotConfig {
+            interval: self.interval,
+            keep: self.keep,
+            on_every_master: self.dir.is_none(),
+            target: self.destination(data_dir)?,
+        }))
     }
 
     /// Returns where automatic snapshots are, even if no further ones are saved. Blocks briefly.
